@@ -7,6 +7,7 @@ import json
 import threading
 import time
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -366,3 +367,19 @@ def test_predict_applies_the_template_unless_told_otherwise(folder, tmp_path):
         arguments = ["predict", str(folder), str(file), "--json", "--use", "max_tokens=6", *use]
         (found,) = json.loads(CliRunner().invoke(cli, arguments).stdout)["answers"]
         assert found == {"output": reference(folder, prompt, 6)[0]}
+
+
+def test_a_base_model_chats_with_the_plain_template(folder, script):
+    base = open_model(folder, device="cpu")
+    base.tokenizer.chat_template = None
+    script(" Hi.\nUser: Bye")
+    (choice,) = answer_of(ServingApp(base), "POST", CHAT, {"messages": HELLO}).json["choices"]
+    assert (choice["message"]["content"], choice["finish_reason"]) == ("Hi.", "stop")
+
+
+def test_settings_that_the_engine_lacks_still_apply_to_predictions(folder):
+    model, inputs = open_model(folder, use={"max_tokens": 4}), {"input": np.array(["Hi"], object)}
+    allowed = model.tokenize("A")
+    banned = [token for token in range(len(model.tokenizer)) if token not in allowed]
+    model.module.generation_config.suppress_tokens = banned
+    assert replace(model).predict(inputs)["output"].tolist() == ["AAAA"]  # A copy reads it anew.

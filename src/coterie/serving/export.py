@@ -66,8 +66,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     model = without_generation(model)
     if not isinstance(model, TorchModel):
         raise JobError(
-            "A model that generates text cannot be exported in this format. Use its folder, "
-            "which transformers can open."
+            "A model that generates text cannot be exported in this format. Use a folder that "
+            "transformers can open, which --to huggingface writes for a run."
         )
     description = path.with_suffix(".json")
     if path == description:

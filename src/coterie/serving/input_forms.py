@@ -14,11 +14,12 @@ import numpy as np
 from coterie.data.arrays import TensorSpec
 from coterie.data.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
-from coterie.serving.model import ServedModel
+from coterie.serving.model import ServedModel, is_language_model
 
 Form = tuple[TensorSpec, ...]
 T = TypeVar("T")
 
+TABLES = (".csv", ".tsv", ".txt")
 FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz")
 
 
@@ -60,6 +61,8 @@ def read_in_any_form(model: ServedModel, files: Sequence[Path], read: Callable[[
     texts, even if it cannot be read as pairs.
     """
     forms = input_forms(model)
+    if is_language_model(model) and any(file.suffix.lower() in TABLES for file in files):
+        forms = forms[:1]  # A table of prompts must not be mistaken for token ids.
     if not getattr(model, "columns", ()):
         for form in forms[1:]:
             name = form[-1].name

@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.data.arrays import TensorSpec
-from coterie.data.chat_template import end_token_ids, render_prompt
+from coterie.data.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
 from coterie.errors import JobError
 from coterie.serving.generation.choose_runner import UnsupportedModel
 from coterie.serving.generation.engine import Engine, EngineOptions
@@ -91,6 +91,11 @@ class LanguageModel(TextGenerator):
         return any(name not in ENGINE_SETTINGS and name[0] != "_" for name in settings)
 
     @property
+    def starts_with_space(self) -> bool:
+        """Whether the template leaves the space before a response for the model to generate."""
+        return (self.tokenizer.chat_template or PLAIN_TEMPLATE) == PLAIN_TEMPLATE
+
+    @property
     def default_max_tokens(self) -> int:
         is_set = self.max_tokens or self.module.generation_config.max_new_tokens
         if self.applies_template and not is_set:
@@ -141,6 +146,15 @@ class LanguageModel(TextGenerator):
             return {OUTPUT: self._logits(inputs)}
         if (requests := self.text_requests(inputs)) is None:
             return super().predict(inputs)
+        return self.text_outputs(self.generate(requests))
+
+    def text_outputs(self, texts: Sequence[str]) -> dict[str, NDArray[Any]]:
+        """Return the outputs of `predict` for the texts that the engine has generated."""
+        prefix = " " if self.applies_template and self.starts_with_space else ""
+        return {OUTPUT: np.array([text.removeprefix(prefix) for text in texts], dtype=object)}
+
+    def generate(self, requests: Sequence[Request]) -> list[str]:
+        """Return the text of each response, and warn about those that are cut off."""
         responses = self._generate(requests)
         num_cut = sum(outputs[-1].finish_reason == "length" for outputs in responses)
         if num_cut and self.applies_template:
@@ -149,8 +163,7 @@ class LanguageModel(TextGenerator):
                 "longer ones with --use max_tokens=N.",
                 *(num_cut, len(responses), self.default_max_tokens),
             )
-        texts = ["".join(output.text for output in outputs) for outputs in responses]
-        return {OUTPUT: np.array(texts, dtype=object)}
+        return ["".join(output.text for output in outputs) for outputs in responses]
 
     def encode(self, texts: list[str]) -> Any:
         """Pad the prompts for `generate`, without changing the tokenizer that threads share."""
@@ -175,9 +188,9 @@ class LanguageModel(TextGenerator):
                     if isinstance(output, Exception):
                         raise output
                     responses[number].append(output)
-        finally:
-            for number in responses:
-                self.engine.cancel(number)
+        except BaseException:
+            self.engine.reset()
+            raise
         return [*responses.values()]
 
     def _logits(self, inputs: Arrays) -> NDArray[Any]:

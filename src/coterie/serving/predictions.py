@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +18,15 @@ import numpy as np
 from torch import Tensor
 
 from coterie.config.fields import CallableRef
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.class_predictions import PREDICTION, PROBABILITY, Prediction, describe_outputs
 from coterie.serving.extra_column import read_with_column
+from coterie.serving.generation.request import Request
+from coterie.serving.language_model import LanguageModel
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.open import OpenedModel, without_generation
 from coterie.serving.preprocessing import read_tensors
@@ -185,6 +189,11 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
         f"No input file was given, and {run} has no test data to use instead. Name a file with "
         "samples."
     )
+    if isinstance(source.spec, LanguageModelSpec):
+        if not isinstance(model, LanguageModel):
+            raise no_samples
+        yield from _respond_to_validation(model, source.spec, source.root)
+        return
     if source.spec is None or not isinstance(model := without_generation(model), TorchModel):
         raise no_samples
     test = getattr(source.spec, "test", None)
@@ -208,6 +217,27 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
     targets = _targets(data, model.class_names)
     for place, prediction in enumerate(predict_all(prepared, inputs)):
         yield {"target": targets[place], **prediction} if targets else prediction
+
+
+def _respond_to_validation(
+    model: LanguageModel, spec: LanguageModelSpec, root: str
+) -> Iterator[Prediction]:
+    """Yield the responses to the first prompts that the run has held out, with their targets."""
+    task: Any = from_spec(model.name, spec, root)
+    examples = task.examples.validation[:NUM_SHOWN]
+    requests, targets = [], []
+    for example in examples:
+        tokens, is_trained = example["input_ids"].tolist(), (example["labels"] >= 0).tolist()
+        # Plain text has no prompt, so its second half is the target.
+        start = len(tokens) // 2 if all(is_trained[1:]) else is_trained.index(True, 1)
+        end = [*is_trained, False].index(False, start)
+        sampling = model.sampling(temperature=0.0)
+        requests.append(Request(tuple(tokens[:start]), sampling, model.default_max_tokens))
+        targets.append(tokens[start:end])
+    decode = partial(model.tokenizer.decode, skip_special_tokens=True)
+    for request, target, text in zip(requests, targets, model.generate(requests), strict=True):
+        row = {"prompt": decode(request.prompt), "target": decode(target), "output": text}
+        yield {name: value.strip() for name, value in row.items()}
 
 
 def _targets(data: Any, class_names: Sequence[str]) -> list[Any]:

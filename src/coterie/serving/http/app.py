@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, cast
 
-from coterie.data.arrays import as_objects
 from coterie.errors import CoterieError, quoted
 from coterie.serving.async_engine import AsyncEngine
 from coterie.serving.batching import Batcher, Unavailable
@@ -150,8 +149,7 @@ class ServingApp:
         try:
             engine: AsyncEngine | None = getattr(model, "async_engine", None)
             if engine and (requests := await asyncio.to_thread(engine.model.text_requests, inputs)):
-                texts = await engine.generate_texts(requests)
-                return {model.outputs[0].name: as_objects(texts)}
+                return engine.model.text_outputs(await engine.generate_texts(requests))
             return await self._batcher.predict(model, inputs)
         except asyncio.CancelledError:
             self._batcher.drop_abandoned()

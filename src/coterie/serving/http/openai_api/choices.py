@@ -25,10 +25,10 @@ def make_choices(
     parameters: ChatParameters | CompletionParameters, model: LanguageModel, seed: int
 ) -> list[Choice]:
     """Return the choices of a response, in order, or raise `InvalidRequest`."""
-    fields, reader = parameters.sampling_fields(), None
+    fields, reader, prefix = parameters.sampling_fields(), None, ""
     if isinstance(parameters, ChatParameters):
         request, reader = _chat_request(parameters, model)
-        requests = [request]
+        requests, prefix = [request], " " if model.starts_with_space else ""
     else:
         requests = [_text_request(prompt, parameters, model) for prompt in parameters.prompts()]
     choices = [
@@ -40,6 +40,7 @@ def make_choices(
                 ignore_eos=parameters.ignore_eos,
             ),
             reader and replace(reader),
+            prefix,
         )
         for request in requests
         for number in range(parameters.n)

@@ -55,6 +55,7 @@ class Choice:
 
     request: Request
     call_reader: CallReader | None = None
+    dropped_prefix: str = ""  # the template's text that the model generates before its response
     outputs: list[Output] = field(default_factory=list)
     texts: list[str] = field(default_factory=list)
     calls: list[ToolCall] = field(default_factory=list)
@@ -70,6 +71,8 @@ class Choice:
         """Add a token, and return the new text for the client."""
         self.outputs.append(output)
         text = output.text
+        if text:
+            text, self.dropped_prefix = text.removeprefix(self.dropped_prefix), ""
         if self.call_reader is not None:
             text = self.call_reader.feed(text)
             if output.finish_reason:
