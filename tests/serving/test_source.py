@@ -33,7 +33,11 @@ def test_one_of_several_tasks(scripts):
         Source.find("scripts/eve", scripts.parent)
 
 
-def test_files_and_folders(weights_file):
+def test_files_and_folders(weights_file, monkeypatch):
+    def download(name):
+        raise coterie.JobError("It is not on the Hub.")
+
+    monkeypatch.setattr("coterie.serving.source.download", download)
     assert Source.find(weights_file).name == "plain"
     Path("bert").mkdir()
     Path("bert", "config.json").write_text("{}")
