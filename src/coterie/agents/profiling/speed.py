@@ -63,14 +63,8 @@ def probe_steps(
     measure = partial(_measure_saved, scratch, _random_indices(learner, rng, small))
     small_bytes, warm_up_s = yield from _timed(measure, small)
     saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
-    estimate, warning, max_sample_bytes = None, "", small_bytes / small  # parameters count in it
-    if learner.accumulating_task is not None:
-        estimate = (held_bytes, 0.0)  # the task fits its micro-batches into the remaining memory
-    elif held_bytes + max_sample_bytes * large > UNCHECKED_FRACTION * free_bytes:
-        filling_size = int(free_bytes / max(1, max_sample_bytes))
-        estimate, warning = yield effects.Compute(
-            lambda: _estimate_by_shapes(learner, filling_size), ()
-        )
+    largest_bytes = small_bytes / small * large  # parameters count in it
+    estimate, warning = yield from _estimate_memory(learner, large, largest_bytes, free_bytes)
     sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
     draw = partial(_random_indices, learner, rng)
     if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
@@ -93,6 +87,22 @@ def probe_steps(
         frozen_digest=describe_frozen(learner).digest,
         frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+def _estimate_memory(
+    learner: ModelLearner, batch: int, max_saved_bytes: float, free_bytes: float
+) -> effects.EffectGenerator[tuple[tuple[float, float] | None, str]]:
+    """Return a step's fixed and per-sample memory unless `batch` surely fits, and any warning."""
+    held_bytes = _held_bytes(learner)
+    if learner.accumulating_task is not None:  # it fits its micro-batches into the free memory
+        return (held_bytes, 0.0), ""
+    if held_bytes + max_saved_bytes <= UNCHECKED_FRACTION * free_bytes:
+        return None, ""
+    filling_size = int(free_bytes / max(1, max_saved_bytes / batch))
+    estimate, warning = yield effects.Compute(
+        lambda: _estimate_by_shapes(learner, filling_size), ()
+    )
+    return estimate, warning
 
 
 def _sample_bytes(saved: Mapping[int, int]) -> float:
