@@ -24,11 +24,12 @@ from coterie.data.table_encoding import (
     unknown_categories,
 )
 from coterie.errors import JobError
-from coterie.tasks import tabular
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import built
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
 
+METRICS = {metric.__name__: metric for metric in (accuracy, balanced_accuracy, r2, negative_rmse)}
 REMEDY = "Correct the file, or add the value to the job file."
 
 
@@ -65,7 +66,7 @@ def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> 
         train,
         test,
         F.cross_entropy if spec.classes else mse,
-        metrics={metric: getattr(tabular, metric) for metric in spec.scores},
+        metrics={metric: METRICS[metric] for metric in spec.scores},
     )
 
 
