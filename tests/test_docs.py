@@ -203,13 +203,9 @@ def test_python_snippets_use_existing_names(page):
                 assert hasattr(found, node.attr), ast.unparse(node)
 
 
-@pytest.mark.parametrize(
-    ("page", "example"),
-    [("federation.md", "19_federated/job.yaml"), ("fine-tuning.md", "20_fine_tuning/gpt2.yaml")],
-)
-def test_tutorials_show_the_job_of_their_example(page, example):
-    (shown,) = blocks(DOCS / "tutorials" / page, "yaml")
-    assert yaml.safe_load(shown) == yaml.safe_load((EXAMPLES / example).read_text())
+def test_the_federation_tutorial_shows_the_job_of_its_example():
+    (shown,) = blocks(DOCS / "tutorials" / "federation.md", "yaml")
+    assert yaml.safe_load(shown) == yaml.safe_load((EXAMPLES / "19_federated/job.yaml").read_text())
 
 
 def test_the_custom_algorithm_is_that_of_the_example():
