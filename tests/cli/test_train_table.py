@@ -77,6 +77,8 @@ def test_wrong_records_are_refused(folder):
     ):
         with pytest.raises(Refusal, match=error):
             respond(model, instances=[NEW[0], record])
+    with pytest.raises(JobError, match="differ in length"):
+        model.predict({"age": np.zeros(2), "job": np.array(["clerk"], object)})
 
 
 def test_regression_predicts_in_the_unit_of_the_label(folder):

@@ -77,7 +77,7 @@ class DataOptions:
             return image_job(data, self.model, root)
         from coterie.launch.table_job import table_job
 
-        is_classification = self.objective and self.objective is Objective.CLASSIFICATION
+        is_classification = None if self.objective is None else self.objective == "classification"
         return table_job(data, root, self.label, self.ignore or (), is_classification)
 
 

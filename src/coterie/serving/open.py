@@ -137,7 +137,9 @@ def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
         preprocessing,
         outputs,
         class_names=_class_names(trained, signature, use_spec),
-        columns=tuple(use_spec.columns or getattr(found.spec, "column_names", signature.columns)),
+        columns=tuple(
+            use_spec.columns or [c.name for c in preprocessing.encoding] or signature.columns
+        ),
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
     )

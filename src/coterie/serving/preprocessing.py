@@ -127,6 +127,8 @@ def encode_columns(columns: Sequence[ColumnSpec]) -> Preprocessing:
     """Return the preprocessing of a table task, which has one input for each column."""
 
     def prepare(inputs: Arrays) -> Tensor:
+        if len({len(values) for values in inputs.values()}) > 1:
+            raise JobError("The columns differ in length. Give each one a value for every record.")
         texts = {c.name: as_objects(map(as_text, inputs[c.name])) for c in columns if c.categories}
         return torch.from_numpy(encode({**inputs, **texts}, columns))
 

@@ -32,7 +32,7 @@ def balanced_accuracy(predictions: Tensor, targets: Tensor) -> float:
     from sklearn.metrics import recall_score
 
     true, predicted = targets.numpy(), predictions.argmax(dim=1).numpy()
-    return float(recall_score(true, predicted, labels=targets.unique().numpy(), average="macro"))
+    return float(recall_score(true, predicted, labels=sorted(set(true)), average="macro"))
 
 
 def r2(predictions: Tensor, targets: Tensor) -> float:
