@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -22,6 +23,8 @@ from coterie.runs.event_log import follow, read
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
+# A shell starts background jobs with SIGINT ignored, which tests of Ctrl-C would inherit.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("coterie", deadline=None, derandomize=True)
 settings.register_profile("thousands", deadline=None, max_examples=2000, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
