@@ -15,16 +15,13 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import Job, parse_job
 from coterie.engines.simulation.faults import Fault
-from coterie.launch.separate_tasks import (
-    ComputeCost,
-    SeparateTasksEngine,
-    train_separate_tasks,
-)
+from coterie.launch.separate_tasks import ComputeCost, train_separate_tasks
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.recorder import RunRecorder
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
+from tests.support.separate_faults import FaultyEngine
 
 STEP_S = 0.1
 NAMES = ("ann", "bob", "eve")
@@ -104,7 +101,7 @@ class Run:
         self.log = LoggedEvents()
         setups = setups or {n: setup(n, samples(i)) for i, n in enumerate(NAMES)}
         self.points = self.log.checkpoints
-        self.together = SeparateTasksEngine(what, agents, self.log, setups, costs, resume, faults)
+        self.together = FaultyEngine(what, agents, self.log, setups, costs, resume, faults)
         self.school = self.together.run()
 
     @property

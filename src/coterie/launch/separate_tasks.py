@@ -2,14 +2,14 @@
 
 Each agent has its own clock, which advances by the measured or given time of its computations. The
 agent whose clock is furthest behind runs next. Agents therefore progress as they would on several
-machines, and faults at given times are reproducible.
+machines.
 """
 
 from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,20 +19,19 @@ from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import Outbox
-from coterie.engines.simulation.faults import Fault
-from coterie.errors import CoterieError, JoinError
-from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
+from coterie.errors import CoterieError
+from coterie.knowledge.update_store import MemoryUpdateStore
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import best_device, device_time_s
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs import checkpoint, events
-from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.training.learner import LearnerSetup
-from coterie.transport.control.messages import SERVER, Heartbeat, Hello, WhoAreYou
+from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 
 TICK_S = 0.25
 IN_MEMORY = "memory:0"  # the address of a store in this process
@@ -104,24 +103,6 @@ class _ClockedAgent:
         return not self.is_waiting or bool(self.inbox)
 
 
-class _UnreliableStore:
-    """A store of knowledge updates that a fault can make unavailable."""
-
-    def __init__(self, store: MemoryUpdateStore) -> None:
-        self.store, self.is_available = store, True
-
-    def publish(self, data: bytes) -> None:
-        self._available_store().publish(data)
-
-    def since(self, cursor: int) -> ReceivedUpdates:
-        return self._available_store().since(cursor)
-
-    def _available_store(self) -> MemoryUpdateStore:
-        if not self.is_available:
-            raise JoinError("the store cannot be reached")
-        return self.store
-
-
 class SeparateTasksEngine:
     """Runs separate tasks on the named agents, all in this process.
 
@@ -136,30 +117,16 @@ class SeparateTasksEngine:
         setups: Mapping[str, LearnerSetup] | None = None,
         compute_cost: ComputeCost = measured_cost,
         resume: ResumeState | None = None,
-        faults: Sequence[Fault] = (),
     ) -> None:
         self.job, self._record = job, record
         self._setups, self._compute_cost = setups, compute_cost
         self.now_s = self._last_tick_s = 0.0
-        self.events: list[dict[str, Any]] = []  # to restore a coordinator after a fault
-        self._has_faults = bool(faults)
-        self._newest_checkpoint: CheckpointData | None = None
         self._stop_reason = ""  # until the coordinator has it
-        self.coordinator: SeparateCoordinator | None = SeparateCoordinator(
-            job, len(agent_names), resume
-        )
+        self.coordinator = SeparateCoordinator(job, len(agent_names), resume)
         age_s = (job.knowledge or KnowledgeSettings()).max_age_s
-        self._update_store = _UnreliableStore(
-            MemoryUpdateStore(max_age_s=age_s, clock=lambda: self.now_s)
-        )
-        self._pending_faults = sorted(self._fault_changes(faults), key=lambda due: due[0])
+        self.update_store = MemoryUpdateStore(max_age_s=age_s, clock=lambda: self.now_s)
         self._agents: dict[str, _ClockedAgent] = {}
         self._agent_names = tuple(agent_names)
-
-    @property
-    def update_store(self) -> MemoryUpdateStore:
-        """The store of knowledge updates."""
-        return self._update_store.store
 
     def stop(self, reason: str) -> None:
         """Save and stop before the next computation. This never interrupts a decision."""
@@ -167,44 +134,46 @@ class SeparateTasksEngine:
 
     def run(self) -> SeparateCoordinator:
         """Run until the end, and return the coordinator in its final state."""
-        assert self.coordinator is not None
-        self.coordinator.start(0.0)
-        self.coordinator.receive(SERVER, _hello(SERVER, IN_MEMORY), self.now_s)
+        self._start_coordinator()
         for name in self._agent_names:
             self._add_agent(name)
-        while self.coordinator is None or not self.coordinator.run.is_done:
-            self._apply_due_faults()
-            if self._stop_reason and self.coordinator is not None:
-                self.coordinator.stop(self._stop_reason)
-                self._stop_reason = ""
-            ready_agents = [agent for agent in self._agents.values() if agent.is_ready]
-            agent = min(ready_agents, key=lambda each: each.clock_s, default=None)
-            if agent is None or agent.clock_s > self._last_tick_s + TICK_S:
-                self._tick()
-                continue
+        while not self.coordinator.run.is_done:
+            self._step()
+        return self.coordinator
+
+    def _start_coordinator(self) -> None:
+        self.coordinator.start(self.now_s)
+        self.coordinator.receive(SERVER, _hello(SERVER, IN_MEMORY), self.now_s)
+
+    def _step(self) -> None:
+        """Advance the agent whose clock is furthest behind, or let time pass."""
+        if self._stop_reason:
+            self.coordinator.stop(self._stop_reason)
+            self._stop_reason = ""
+        ready_agents = [agent for agent in self._agents.values() if agent.is_ready]
+        agent = min(ready_agents, key=lambda each: each.clock_s, default=None)
+        if agent is None or agent.clock_s > self._last_tick_s + TICK_S:
+            self._tick()
+        else:
             self.now_s = max(self.now_s, agent.clock_s)
             self._advance_agent(agent)
-            self._flush()
-        return self.coordinator
+        self._flush()
 
     def _tick(self) -> None:
         self._last_tick_s += TICK_S
         self.now_s = max(self.now_s, self._last_tick_s)
-        if self.coordinator is not None:
-            for name in self._agents:
-                self.coordinator.receive(name, Heartbeat(), self.now_s)
-            self.coordinator.tick(self.now_s)
-        self._flush()
+        for name in self._agents:
+            self.coordinator.receive(name, Heartbeat(), self.now_s)
+        self.coordinator.tick(self.now_s)
 
     def _add_agent(self, name: str) -> None:
         hello = _hello(name)
-        store_args = self._update_store, lambda *_: None
+        store_args = self.update_store, lambda *_: None
         separate_agent = SeparateAgent(
             self.job, hello, *store_args, self._setups, hello.device, self._probe_clock(name)
         )
         self._agents[name] = _ClockedAgent(name, separate_agent.run_loop(), self.now_s)
-        if self.coordinator is not None:
-            self.coordinator.receive(name, hello, self.now_s)
+        self.coordinator.receive(name, hello, self.now_s)
 
     def _probe_clock(self, name: str) -> Callable[[], float]:
         """Return the clock for trial steps: the real one, unless costs are given."""
@@ -237,8 +206,7 @@ class SeparateTasksEngine:
             case effects.Now():
                 return agent.clock_s
             case effects.SendMessage(message):
-                if self.coordinator is not None:
-                    self.coordinator.receive(agent.name, message, self.now_s)
+                self.coordinator.receive(agent.name, message, self.now_s)
                 return None
             case effects.ReceiveMessage() | effects.PollMessage():
                 return agent.inbox.popleft() if agent.inbox else None
@@ -256,56 +224,12 @@ class SeparateTasksEngine:
     # -- the coordinator --------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        if self.coordinator is None:
-            return
         outbox = self.coordinator.run.outbox
         self._record(outbox)
-        if self._has_faults:
-            self.events += [{"kind": kind, **fields} for kind, fields in outbox.events]
-            self._newest_checkpoint = [self._newest_checkpoint, *outbox.checkpoints][-1]
         for name, message in outbox.messages:
             if name in self._agents:
                 self._agents[name].inbox.append(message)
         outbox.clear()
-
-    # -- faults -----------------------------------------------------------------------------------
-
-    def _fault_changes(self, faults: Sequence[Fault]) -> Iterator[tuple[float, str, Fault]]:
-        for fault in faults:
-            yield fault.at_s, "begins", fault
-            if fault.recover_after_s is not None:
-                yield fault.at_s + fault.recover_after_s, "ends", fault
-
-    def _apply_due_faults(self) -> None:
-        while self._pending_faults and self._pending_faults[0][0] <= self.now_s:
-            _, phase, fault = self._pending_faults.pop(0)
-            if fault.kind == "store":
-                self._update_store.is_available = phase == "ends"
-            elif fault.kind == "kill":
-                change = self._kill_agent if phase == "begins" else self._add_agent
-                change(fault.member)
-            elif phase == "begins":
-                self._flush()
-                self.coordinator = None
-            else:
-                self._replace_coordinator()
-
-    def _kill_agent(self, name: str) -> None:
-        self._agents.pop(name).run_loop.close()
-        if self.coordinator is not None:
-            self.coordinator.handle_loss(name, "killed", self.now_s)
-
-    def _replace_coordinator(self) -> None:
-        """Start a new coordinator from the last checkpoint and the events."""
-        saved = self._newest_checkpoint
-        resume = None if saved is None else saved.to_resume_state()
-        self.coordinator = SeparateCoordinator(
-            self.job, len(self._agent_names), resume, self.events
-        )
-        self.coordinator.start(self.now_s)
-        self.coordinator.receive(SERVER, _hello(SERVER, IN_MEMORY), self.now_s)
-        for agent in self._agents.values():
-            agent.inbox.append(WhoAreYou())
 
 
 def _hello(name: str, store: str = "") -> Hello:
