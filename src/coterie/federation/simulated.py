@@ -59,7 +59,7 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
         return transformed(resolve_dataset(role, data), transform)
 
     def pair(name: str, data: Any) -> GuestData:
-        role = f"the data of {name}"
+        role = f"guests[{name!r}]"
         if isinstance(data, tuple) and len(data) == 2:
             return prepared(role, data[0]), prepared(role, data[1])
         return hold_out(prepared(role, data), simulation.holdout)

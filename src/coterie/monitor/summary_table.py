@@ -112,5 +112,5 @@ _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {
     "rejoined": lambda n: f"{format_number(n)} rejoined" if n else "",
     "samples_lost": lambda n: f"{format_number(n)} samples lost",
     "samples_repeated": lambda n: f"{format_number(n)} repeated",
-    "pause_s": lambda n: f"longest pause {format_duration(n)}",
+    "pause_s": lambda n: f"longest pause {format_duration(n)}" if n else "",
 }

@@ -185,6 +185,16 @@ def test_alone_the_uneven_batches_of_a_summed_loss_are_not_reweighted():
     torch.testing.assert_close(model.weight[0], -X.sum(0))
 
 
+def test_a_loss_whose_sums_may_be_out_of_reach_gets_a_warning(monkeypatch):
+    monkeypatch.setattr(loss_graph, "MAX_VISITED_NODES", 8)
+
+    def hidden_sum(model, x, y):
+        return sum((model(x).mean() for _ in range(20)), start=model(x).sum())
+
+    (warning,) = combined(hidden_sum)[1]
+    assert "too many terms" in warning
+
+
 def test_a_loss_with_more_sums_than_are_searched_is_refused(monkeypatch):
     monkeypatch.setattr(loss_graph, "MAX_VISITED_NODES", 8)
 

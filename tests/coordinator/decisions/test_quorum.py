@@ -17,6 +17,6 @@ def test_the_quorum_falls_with_a_loss_and_rises_again(harness):
     h.run_until(lambda: len(h.events_of("decision")) == 3)
     assert h.run.planning.strategy == parse("parameter-server(3)")
     assert [event["text"] for event in h.events_of("quorum")] == [
-        "rounds wait for 2 agents instead of the quorum of 3, because no more are connected",
+        "the quorum is lowered from 3 to 2, because no more agents are connected",
         "rounds wait for the full quorum of 3 agents again",
     ]

@@ -382,8 +382,10 @@ class SummedLosses:
             return {loss.grad_fn}, True
         terms = find_terms(loss, num_samples)
         sums = [term for term in terms.sums if self._is_sum(term, num_samples, is_needed)]
-        if sums and is_needed and not terms.is_complete:
-            raise JobError(TOO_MANY_TERMS_ERROR)
+        if is_needed and not terms.is_complete:
+            if sums:
+                raise JobError(TOO_MANY_TERMS_ERROR)
+            self._warn(f"{TOO_MANY_TERMS_ERROR} Until then, it is treated as a mean.")
         is_sum = bool(sums) and len(sums) == len(terms.sums) and not terms.has_means
         return {term.node for term in sums}, is_sum
 

@@ -339,7 +339,7 @@ def log_quorum(planning: PlanningState, outbox: Outbox) -> None:
     text = f"rounds wait for the full quorum of {quorum} agents again"
     if quorum != requested:
         text = (
-            f"rounds wait for {quorum} agents instead of the quorum of {requested}, because no "
-            "more are connected"
+            f"the quorum is lowered from {requested} to {quorum}, because no more agents are "
+            "connected"
         )
     outbox.log(events.Quorum(members=quorum, asked=requested, text=text))
