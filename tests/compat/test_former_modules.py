@@ -18,7 +18,7 @@ def is_real(name):
 
 def test_each_former_module_leads_to_real_ones():
     assert [name for name in MODULES if is_real(name)] == []
-    assert [name for names in MODULES.values() for name in names.split() if not is_real(name)] == []
+    assert [name for names in MODULES.values() for name in names if not is_real(name)] == []
 
 
 def test_a_module_that_was_split_has_the_names_of_all_parts():

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import socket
+import threading
+import time
 
 import pytest
 
 from coterie.errors import JobError, JoinError
 from coterie.machine import addresses as local_address
-from coterie.machine.addresses import address_towards, parse_join_address, parse_listen_address
+from coterie.machine.addresses import (
+    address_towards,
+    dial,
+    parse_join_address,
+    parse_listen_address,
+)
 
 INVALID = {
     "no port": ("192.0.2.7", "is not HOST:PORT with a port from"),
@@ -56,3 +63,33 @@ def test_an_unknown_host_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_address_without_a_port_is_refused() -> None:
     with pytest.raises(JobError, match="is not HOST:PORT"):
         address_towards("lab")
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def test_only_listening_hosts_are_reachable() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        stores = {"a": f"127.0.0.1:{server.getsockname()[1]}", "b": f"127.0.0.1:{free_port()}"}
+        assert dial(stores, timeout_s=0.3) == {"a": True, "b": False}
+
+
+def test_a_host_that_starts_listening_in_time_is_reachable() -> None:
+    port = free_port()
+
+    def listen() -> None:
+        time.sleep(0.1)
+        listening.append(socket.create_server(("127.0.0.1", port)))
+
+    listening: list[socket.socket] = []
+    thread = threading.Thread(target=listen)
+    thread.start()
+    assert dial({"late": f"127.0.0.1:{port}"}, timeout_s=10.0) == {"late": True}
+    thread.join()
+    listening[0].close()
+
+
+def test_unknown_hosts_are_not_reachable() -> None:
+    assert dial({"x": "no.such.host.invalid:9"}, timeout_s=0.2) == {"x": False}

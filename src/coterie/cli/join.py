@@ -179,7 +179,7 @@ def stand_by(
 
 def _choose_name(name: str | None) -> str:
     """Return the agent's name, by default the host name, or raise JoinError if it is invalid."""
-    from coterie.transport.control.agent_name import check_agent_name, to_agent_name
+    from coterie.transport.control.admission import check_agent_name, to_agent_name
 
     if name is None:
         return to_agent_name(socket.gethostname())

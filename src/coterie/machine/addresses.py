@@ -1,9 +1,13 @@
-"""Parses HOST:PORT addresses, and finds the address at which other machines reach this one."""
+"""Parses addresses, finds this machine's own address, and tests which hosts are reachable."""
 
 from __future__ import annotations
 
 import re
 import socket
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from coterie.errors import JobError, JoinError
 
@@ -82,3 +86,48 @@ def address_towards(endpoint: str) -> str:
             f"There is no route to the coordinator at {endpoint} ({error.strerror or error}). Use "
             "the address that the run printed."
         ) from error
+
+
+@contextmanager
+def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
+    """Wrap a descriptor in a socket without closing it. Raises OSError if it is already closed."""
+    connection = socket.socket(fileno=descriptor)
+    try:
+        yield connection
+    finally:
+        connection.detach()
+
+
+TIMEOUT_S = 3.0  # TCP repeats a lost packet after one second, and after three
+RETRY_S = 0.2  # a refusal may only mean that the other process is just starting
+MAX_PARALLEL = 32
+
+
+def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str, bool]:
+    """Test which endpoints (host:port#key) accept a connection in time, keeping their names.
+
+    >>> with socket.create_server(("127.0.0.1", 0)) as server:
+    ...     dial({"ann": f"127.0.0.1:{server.getsockname()[1]}"})
+    {'ann': True}
+    >>> dial({})
+    {}
+    """
+    if not endpoints:
+        return {}
+    deadline_s = time.monotonic() + timeout_s
+    with ThreadPoolExecutor(min(MAX_PARALLEL, len(endpoints))) as threads:
+        results = threads.map(
+            lambda endpoint: _accepts_connection(endpoint, deadline_s), endpoints.values()
+        )
+        return dict(zip(endpoints, results, strict=True))
+
+
+def _accepts_connection(endpoint: str, deadline_s: float) -> bool:
+    host, _, port = endpoint.partition("#")[0].rpartition(":")
+    while (remaining_s := deadline_s - time.monotonic()) > 0:
+        try:
+            with socket.create_connection((host, int(port)), remaining_s):
+                return True
+        except OSError:
+            time.sleep(max(0.0, min(RETRY_S, deadline_s - time.monotonic())))
+    return False

@@ -7,6 +7,8 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from coterie.errors import JoinError
 from coterie.transport.control.admission import (
@@ -14,6 +16,8 @@ from coterie.transport.control.admission import (
     GUEST_KEY_FILE,
     OWN_KEY_FILE,
     Admission,
+    check_agent_name,
+    to_agent_name,
 )
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
@@ -83,3 +87,31 @@ def test_names_of_the_run_s_own_processes_need_its_own_key(name: str, tmp_path: 
     assert "with --name" in refusal
     assert len(refusal) < 300
     assert admission.name_refusal("ann", KEYS.join_key.agent_public) == ""
+
+
+INVALID = [
+    "",
+    "hub",
+    "coordinator",
+    "lab/../../box",
+    "..",
+    ".hidden",
+    "-x",
+    "a b",
+    "a\n",
+    "ä",
+    "x" * 65,
+]
+
+
+@pytest.mark.parametrize("name", [*INVALID, "x" * 5000, "lab\udcff", "a\x1b[31m"])
+def test_names_that_no_agent_may_have(name):
+    with pytest.raises(JoinError, match="with --name") as refused:
+        check_agent_name(name)
+    assert str(refused.value).isprintable()
+    assert len(str(refused.value)) < 300
+
+
+@given(st.text(), st.integers(1, 64))
+def test_every_machine_has_a_name_for_its_agent(host, max_length):
+    check_agent_name(to_agent_name(host, max_length))

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, TrainingError
+from coterie.machine.addresses import dial
 from coterie.machine.torch_device import device_time_s
 from coterie.transport.control.channel import ControlClient, Inbox
-from coterie.transport.control.dial import dial
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import (
     Membership,

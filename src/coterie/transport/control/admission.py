@@ -8,6 +8,7 @@ agents that it admitted have to reconnect. They are recognised by their secret p
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections.abc import Collection
 from contextlib import suppress
@@ -15,8 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.errors import JoinError
-from coterie.transport.control.agent_name import check_agent_name
+from coterie.runs.process_logs import COORDINATOR
 from coterie.transport.control.keys import JoinKey, write_secret
+from coterie.transport.control.messages import SERVER
 
 # These files are in the run folder.
 RUN_KEY_FILE, GUEST_KEY_FILE, ADMITTED_FILE = "join.key", "guest.key", "guests"
@@ -129,3 +131,39 @@ class Admission:
                 f"Cannot read the admitted agents from {run / ADMITTED_FILE} ({error}). Resume "
                 "the run from a checkpoint with --resume."
             ) from error
+
+
+MAX_NAME_LENGTH = 64
+RESERVED_NAMES = (SERVER, COORDINATOR)  # used by the run's own processes
+_NAME_PATTERN = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
+
+
+def check_agent_name(name: str) -> None:
+    """Raise `JoinError` if a name is invalid or reserved.
+
+    >>> check_agent_name("lab-3.local")
+    >>> check_agent_name("lab/../../box")
+    Traceback (most recent call last):
+    coterie.errors.JoinError: 'lab/../../box' is not a valid agent name. ...
+    """
+    if name in RESERVED_NAMES:
+        raise JoinError(
+            f"The name {name!r} is reserved for a process of the run itself. Choose another name "
+            "with --name."
+        )
+    if not _NAME_PATTERN.fullmatch(name):
+        raise JoinError(
+            f"{name!r:.80} is not a valid agent name. Choose one with --name that has at most "
+            f"{MAX_NAME_LENGTH} letters, digits, '.', '-' and '_', and does not start with '.' or "
+            "'-'."
+        )
+
+
+def to_agent_name(host: str, max_length: int = MAX_NAME_LENGTH) -> str:
+    """Convert a host name to a valid agent name.
+
+    >>> to_agent_name("Ann's laptop"), to_agent_name("hub"), to_agent_name("-")
+    ('Ann-s-laptop', 'hub-node', 'agent')
+    """
+    name = re.sub(r"[^A-Za-z0-9._-]", "-", host).lstrip(".-")[:max_length] or "agent"
+    return f"{name}-node" if name in RESERVED_NAMES else name

@@ -22,7 +22,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
-from coterie.machine.borrowed_socket import borrowed_socket
+from coterie.machine.addresses import borrowed_socket
 from coterie.runs.liveness import clear_mark, mark_alive
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import (

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
-from coterie.machine.borrowed_socket import borrowed_socket
+from coterie.machine.addresses import borrowed_socket
 from coterie.runs.liveness import mark_alive
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission

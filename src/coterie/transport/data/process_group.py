@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import Aborted
-from coterie.machine.borrowed_socket import borrowed_socket
+from coterie.machine.addresses import borrowed_socket
 from coterie.machine.torch_internals import gloo_group
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
