@@ -20,6 +20,7 @@ from coterie.training.learner import LearnerSetup
 from coterie.training.snapshot import MODEL_FILE
 from coterie.transport.control.messages import StateChunk
 from tests.engines.conftest import INPUTS, LIMIT_S, TARGETS, accuracy, adam, job, world
+from tests.support.resume_state import resume_state
 
 WIDTH = 150
 BASE_BYTES = 4 * WIDTH * WIDTH
@@ -74,7 +75,7 @@ class Metered(Simulation):
 
 
 def assert_whole(outcome: SimulationResult, name: str) -> None:
-    stored = load(outcome.checkpoints[-1].to_resume_state().files[MODEL_FILE])
+    stored = load(resume_state(outcome.checkpoints[-1]).files[MODEL_FILE])
     own = outcome.workers[name].learner.weights()
     assert stored.keys() == own.keys()
     assert all(torch.equal(stored[key], own[key]) for key in own)
@@ -110,7 +111,7 @@ def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(("seed", "num_bases"), [(0, 0), (1, 3)])
 def test_a_resumed_run_sends_them_only_to_agents_with_others(seed: int, num_bases: int) -> None:
     first = Metered(job("all-reduce", 1.0), setup(), world()).run(LIMIT_S)
-    resume = first.checkpoints[-1].to_resume_state()
+    resume = resume_state(first.checkpoints[-1])
     run = Metered(job("all-reduce", 2.0), replace(setup(), seed=seed), world(), resume=resume)
     outcome = run.run(LIMIT_S)
     assert run.num_bases.total() == num_bases

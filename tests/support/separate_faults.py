@@ -7,6 +7,7 @@ from coterie.coordinator.state.base_run import Outbox
 from coterie.errors import JoinError
 from coterie.launch.separate_tasks import SeparateTasksEngine
 from coterie.transport.control.messages import WhoAreYou
+from tests.support.resume_state import resume_state
 
 
 class DeadCoordinator:
@@ -58,7 +59,7 @@ class FaultyEngine(SeparateTasksEngine):
             self._add_agent(fault.member)
         else:
             saved = self._log.checkpoints
-            resume = saved[-1].to_resume_state() if saved else None
+            resume = resume_state(saved[-1]) if saved else None
             num_agents, events = len(self._agent_names), list(self._log.events)
             self.coordinator = SeparateCoordinator(self.job, num_agents, resume, events)
             self._start_coordinator()

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.errors import CheckpointError
 from coterie.runs import best_weights, checkpoint, events
-from coterie.runs.file_data import FileData, blocks_of
+from coterie.runs.file_data import FileData
 
 
 @dataclass(frozen=True)
@@ -31,11 +31,6 @@ class CheckpointData:
     files: Mapping[str, FileData]
     meta: Mapping[str, Any]
     pause_s: float = 0.0  # the longest time that an agent paused training for it
-
-    def to_resume_state(self) -> ResumeState:
-        """Return the state that reading this checkpoint from disk would give."""
-        files = {name: b"".join(blocks_of(data)) for name, data in self.files.items()}
-        return ResumeState(files, self.meta)
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,11 @@ POLL_S = 0.05
 SEARCH_BYTES = 1 << 12  # the block size of the search for the last line
 MAX_PENDING = 100_000  # enough events for hours of a run, in a few hundred megabytes
 WARNING_PREFIX = "warning: "  # marks lines on stderr that are not errors
+READ_ERROR = "Cannot read the event log {}: {}. Give the events.jsonl of a run folder."
+WRITE_ERROR = (
+    "Events cannot be appended to {}: {}. Free some disk space or make the file writable, then "
+    "resume the run."
+)
 
 
 class EventLog:
@@ -42,7 +47,7 @@ class EventLog:
 
     def __init__(self, path: Path | str, clock: Callable[[], float] = time.time) -> None:
         self._path, self._clock = Path(path), clock
-        with self._wrapped_errors():
+        with _explained(WRITE_ERROR, self._path):
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._file = self._path.open("ab", buffering=0)
             self._end_bytes = _line_start(self._path, self._path.stat().st_size)
@@ -77,7 +82,7 @@ class EventLog:
         self.close()
 
     def _append(self, line: bytes) -> None:
-        with self._wrapped_errors():
+        with _explained(WRITE_ERROR, self._path):
             try:
                 written = 0
                 while written < len(line):
@@ -90,15 +95,13 @@ class EventLog:
                 raise
         self._end_bytes += len(line)
 
-    @contextlib.contextmanager
-    def _wrapped_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise CoterieError(
-                f"Events cannot be appended to {self._path}: {error.strerror or error}. Free some "
-                "disk space or make the file writable, then resume the run."
-            ) from error
+
+@contextlib.contextmanager
+def _explained(message: str, path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise CoterieError(message.format(path, error.strerror or error)) from error
 
 
 class StoredEvents:
@@ -110,26 +113,16 @@ class StoredEvents:
 
     def __init__(self, path: Path | str) -> None:
         self._path = Path(path)
-        with self._wrapped_errors():
+        with _explained(READ_ERROR, self._path):
             self._end_bytes = _line_start(self._path, self._path.stat().st_size)
 
     def __bool__(self) -> bool:
         return self._end_bytes > 0
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
-        with self._wrapped_errors():
+        with _explained(READ_ERROR, self._path):
             for line in _lines(self._path, 0, self._end_bytes):
                 yield _parse(line, self._path)
-
-    @contextlib.contextmanager
-    def _wrapped_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise CoterieError(
-                f"Cannot read the event log {self._path}: {error.strerror or error}. Give the "
-                "events.jsonl of a run folder."
-            ) from error
 
 
 def count_events(path: Path) -> int:

@@ -108,10 +108,7 @@ class AsyncParams:
             params = self._full_params(origin)
             yield self._verdict(origin, round_number, was_counted, params)
             return
-        if origin not in self._group.leases.get(round_number, (origin,)):
-            reason = (
-                f"It pushed an update for round {round_number}, which belongs to another agent."
-            )
+        if reason := self._group.lease_problem(origin, round_number):
             yield effects.SendMessage(Rejection(member=origin, reason=reason))
             return
         row, rejection = self._group.decode_row(

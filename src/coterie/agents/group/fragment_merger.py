@@ -233,10 +233,7 @@ class FragmentMerger:
             if round_number == newest_answered:  # its response was lost
                 yield self._verdict(origin, round_number, turn, was_counted, 0)
             return
-        if origin not in self._group.leases.get(round_number, (origin,)):
-            reason = (
-                f"It pushed an update for round {round_number}, which belongs to another agent."
-            )
+        if reason := self._group.lease_problem(origin, round_number):
             yield effects.SendMessage(Rejection(member=origin, reason=reason))
             return
         arrival = yield from self._check_push(origin, packet)

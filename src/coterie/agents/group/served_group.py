@@ -70,6 +70,12 @@ class ServedGroup:
         """Return whether an agent has stayed in the group since it was given this round."""
         return name in self.membership.members and round_number not in self._void_rounds
 
+    def lease_problem(self, origin: str, round_number: int) -> str:
+        """Return why an agent may not push an update for a round, or "" if it may."""
+        if origin in self.leases.get(round_number, (origin,)):
+            return ""
+        return f"It pushed an update for round {round_number}, which belongs to another agent."
+
     def decode_row(
         self, payload: Any, round_number: int, weight: float
     ) -> tuple[Tensor | None, str]:

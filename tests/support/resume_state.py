@@ -1,0 +1,9 @@
+"""Resumes from a checkpoint that was never written to disk."""
+
+from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.file_data import blocks_of
+
+
+def resume_state(checkpoint):
+    files = {name: b"".join(blocks_of(data)) for name, data in checkpoint.files.items()}
+    return ResumeState(files, checkpoint.meta)
