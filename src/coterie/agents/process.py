@@ -361,10 +361,7 @@ class UpdateStoreConnection:
 
 
 def run_separate_agent(
-    job: Job,
-    hello: Hello,
-    connect: Callable[[str], ServerTransport],
-    execute: AgentEffectExecutor,
+    job: Job, hello: Hello, connect: Callable[[str], ServerTransport], execute: AgentEffectExecutor
 ) -> str:
     """Train until the coordinator says to stop, and return its reason."""
     connection = UpdateStoreConnection(job.knowledge, connect, hello.name)

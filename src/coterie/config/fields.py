@@ -30,9 +30,7 @@ _YES_NO = {"yes": True, "on": True, "no": False, "off": False}
 
 Positive = Annotated[float, Field(strict=True, gt=0, allow_inf_nan=False)]
 Flag = Annotated[
-    bool,
-    Field(strict=True),
-    BeforeValidator(lambda found: _YES_NO.get(str(found).lower(), found)),
+    bool, Field(strict=True), BeforeValidator(lambda found: _YES_NO.get(str(found).lower(), found))
 ]
 """true or false, also written yes, no, on and off."""
 

@@ -14,11 +14,7 @@ from pydantic import Field, field_validator, model_validator
 
 from coterie.config.best_metric import BestMetric, check_best_metric
 from coterie.config.engine import Engine
-from coterie.config.federation import (
-    FEDERATED_BUDGETS,
-    Federation,
-    with_owner_data,
-)
+from coterie.config.federation import FEDERATED_BUDGETS, Federation, with_owner_data
 from coterie.config.fields import (
     NAME_RULE,
     SLUG,

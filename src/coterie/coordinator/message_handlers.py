@@ -44,11 +44,7 @@ from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.messages import (
-    OUT_OF_MEMORY,
-    SERVER,
-    Stop,
-)
+from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
 from coterie.world import Device, Layer, Link
 
 MAX_SKIPPED_ROUNDS = 3  # in a row

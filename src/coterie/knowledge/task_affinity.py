@@ -13,11 +13,7 @@ from torch import Tensor
 
 from coterie.combine import class_means, nearness
 from coterie.errors import JobError, KnowledgeUpdateError, NonFiniteError
-from coterie.knowledge.acceptance import (
-    calibrated_log_likelihood,
-    mean_gain,
-    utility_after_steps,
-)
+from coterie.knowledge.acceptance import calibrated_log_likelihood, mean_gain, utility_after_steps
 from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student

@@ -32,11 +32,7 @@ from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
-from coterie.machine.child_process import (
-    EXIT_INTERRUPTED,
-    EXIT_MODEL_LOST,
-    describe_exit,
-)
+from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals

@@ -15,11 +15,7 @@ from typing import IO, Any
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.run_keys import remove_keys
-from coterie.machine.child_process import (
-    EXIT_INTERRUPTED,
-    EXIT_MODEL_LOST,
-    RestartCounter,
-)
+from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, RestartCounter
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs import checkpoint
 from coterie.runs.event_log import WARNING_PREFIX, count_events, follow

@@ -101,11 +101,7 @@ def demo_job(name: str, arm: str, seed: int, steps: int = STEPS) -> Job:
 
 
 def compare_arms(
-    name: str,
-    runs: Path,
-    show: EventCallback,
-    seeds: Sequence[int] = SEEDS,
-    steps: int = STEPS,
+    name: str, runs: Path, show: EventCallback, seeds: Sequence[int] = SEEDS, steps: int = STEPS
 ) -> KnowledgeDemoResult:
     """Run both arms with each seed, each in its own run folder."""
     check_installed(demo_job(name, "alone", seeds[0]))

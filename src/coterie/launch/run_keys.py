@@ -40,11 +40,5 @@ def load_or_make_keys(
 
 def remove_keys(run_folder: Path) -> None:
     """Remove the keys of a run that has ended, and its list of admitted agents."""
-    for name in (
-        RUN_KEY_FILE,
-        OWN_KEY_FILE,
-        COORDINATOR_KEY_FILE,
-        GUEST_KEY_FILE,
-        ADMITTED_FILE,
-    ):
+    for name in (RUN_KEY_FILE, OWN_KEY_FILE, COORDINATOR_KEY_FILE, GUEST_KEY_FILE, ADMITTED_FILE):
         (run_folder / name).unlink(missing_ok=True)

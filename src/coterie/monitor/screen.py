@@ -13,11 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from coterie.monitor.screen_state import (
-    FINAL_LABELS,
-    STYLES,
-    ScreenState,
-)
+from coterie.monitor.screen_state import FINAL_LABELS, STYLES, ScreenState
 from coterie.monitor.summary_table import load_lines, summary_rows
 from coterie.runs.event_text import (
     BLANK,

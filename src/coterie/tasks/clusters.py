@@ -19,13 +19,7 @@ from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.measures import adjusted_mutual_information
-from coterie.tasks.samples import (
-    Collate,
-    DatasetSource,
-    UnlabelledSamples,
-    device_of,
-    eval_mode,
-)
+from coterie.tasks.samples import Collate, DatasetSource, UnlabelledSamples, device_of, eval_mode
 from coterie.types import Batch
 
 MAX_SEED_SAMPLES = 4096  # used to initialise a model

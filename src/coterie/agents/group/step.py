@@ -688,9 +688,7 @@ def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
 
 
 def with_missing(
-    member: GroupMember,
-    contribution: Contribution,
-    collective: Collective[Agreement],
+    member: GroupMember, contribution: Contribution, collective: Collective[Agreement]
 ) -> Collective[Agreement]:
     """Run an exchange, and then mark the zero gradients that are missing on all agents.
 

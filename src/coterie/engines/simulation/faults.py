@@ -42,9 +42,7 @@ def slowed(device: Device, factor: float) -> Device:
     2.5
     """
     return replace(
-        device,
-        overhead_s=factor * device.overhead_s,
-        per_sample_s=factor * device.per_sample_s,
+        device, overhead_s=factor * device.overhead_s, per_sample_s=factor * device.per_sample_s
     )
 
 

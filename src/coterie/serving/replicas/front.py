@@ -16,13 +16,7 @@ from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.metrics import render_page, request_metrics
-from coterie.serving.http.response import (
-    Message,
-    Receive,
-    Response,
-    Send,
-    send_or_refuse,
-)
+from coterie.serving.http.response import Message, Receive, Response, Send, send_or_refuse
 from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_response
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, response_from_frames

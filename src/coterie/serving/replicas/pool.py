@@ -187,11 +187,7 @@ class ReplicaPool:
     def figures(self) -> dict[str, dict[str, Any]]:
         """Return each replica's load and response time."""
         return {
-            name: {
-                "answered": load.num_answered,
-                "open": load.num_open,
-                "answer_s": load.answer_s,
-            }
+            name: {"answered": load.num_answered, "open": load.num_open, "answer_s": load.answer_s}
             for name, load in list(self.routing.loads.items())
         }
 

@@ -22,13 +22,7 @@ from torch import Tensor, nn
 from coterie.tasks.environments import Spaces
 from coterie.tasks.reinforcement.cells import Cell
 from coterie.tasks.reinforcement.masks import best_allowed, masked
-from coterie.tasks.reinforcement.networks import (
-    ModelSource,
-    Scaled,
-    feature_size,
-    head,
-    make_body,
-)
+from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, head, make_body
 from coterie.tasks.samples import built, device_of
 
 POLICY_GAIN = 0.01  # makes the initial policy nearly uniform
