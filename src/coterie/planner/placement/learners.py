@@ -119,11 +119,8 @@ def assign_learners(
     }
     agent_of = colocate_related(best, current, values, affinities or {})
     max_utility = total_utility(best, values)
-    return LearnerAssignment(
-        agent_of,
-        dict(assignment.unplaced),
-        1 - total_utility(agent_of, values) / max_utility if max_utility else 0.0,
-    )
+    loss = 1 - total_utility(agent_of, values) / max_utility if max_utility else 0.0
+    return LearnerAssignment(agent_of, dict(assignment.unplaced), loss)
 
 
 def _solo_utility(learner: LearnerRequest, agent: AgentProfile, agent_names: set[str]) -> float:
