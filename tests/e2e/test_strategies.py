@@ -18,6 +18,7 @@ from torch import Tensor
 
 from coterie.config.job import Job
 from coterie.engines.simulation import simulation
+from coterie.runs.events import Summary
 from coterie.sync import fragments
 from coterie.sync.codecs import Codec, ErrorFeedback
 from coterie.sync.strategy import Strategy
@@ -123,7 +124,7 @@ def simulate(
     """The state of each member after the same orders in the simulation."""
     coordinator = ScriptedCoordinator(strategy, members, job)
     patch.setattr(simulation, "Coordinator", lambda *_: coordinator)
-    patch.setattr(simulation, "summary", lambda _: {})
+    patch.setattr(simulation, "summary", lambda _: Summary(metrics={}, seconds=0.0))
     devices = tuple(Device(name, 0.01, 0.001, 1000) for name in members)
     hosts = (*members, "switch")
     links = tuple(Link(a, b, 0.001, 1e6) for a in members for b in hosts if a < b)

@@ -117,6 +117,7 @@ class Witness:
             apply(params, row_N, number, *given)
 
         patch.setattr(step, "compute", learning)
+        patch.setattr("coterie.agents.group.worker.compute", learning)  # of asynchronous rounds
         patch.setattr(step, "finish_round", finishing)
         patch.setattr(AsyncParams, "_apply_push", applying)
 

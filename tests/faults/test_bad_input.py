@@ -115,7 +115,7 @@ AT_ONCE: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
         {"strategy": "all_reduce()"},
         ("'all_reduce()'", "Did you mean all-reduce?"),
     ),
-    "a drill for an unknown agent": ({"drill": {"kill": "pi"}}, ("found pi", "agent-0, agent-1")),
+    "a drill for an unknown agent": ({"drill": {"kill": "pi"}}, ("is pi", "agent-0, agent-1")),
 }
 CASES = {
     **{f"{what}, 2 agents, at once": (keys, texts) for what, (keys, texts) in AT_ONCE.items()},
@@ -220,7 +220,8 @@ class TestCheckpoints:
             newest = copy / "checkpoints" / (copy / "latest").read_text().strip()
             (newest / "model.safetensors").unlink()
             all_agents = {"local": agents, "use_all": True}
-            job = shared_desk.job(name, name=name, agents=all_agents, until={"steps": 110})
+            keys = {"strategy": None} if agents == 1 else {}  # one agent would warn about it
+            job = shared_desk.job(name, name=name, agents=all_agents, until={"steps": 110}, **keys)
             words = ("--resume", "--json", "--runs", shared_desk.runs)
             begun[name] = shared_desk.start("train", job, *words)
         for name, process in begun.items():

@@ -118,7 +118,8 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run, and return whether it did."""
-        if not self._starts.record_exit(time.monotonic()) or self.is_stop_requested:
+        may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
+        if not may_restart:
             return False
         if self.popen.returncode == EXIT_MODEL_LOST:
             has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None

@@ -182,7 +182,7 @@ def test_a_quorum_larger_than_the_group_waits_for_the_living(played: Play, outer
     logged = [(event["members"], event["asked"]) for event in run.of("quorum")]
     assert logged == [(1, 3), (2, 3), (3, 3)]
     assert repr(run.run.planning.strategy) == strategy
-    assert "the quorum of 3, because no more are connected" in run.of("quorum")[0]["text"]
+    assert "the quorum is lowered from 3 to " in run.of("quorum")[0]["text"]
 
 
 def test_a_member_restarted_before_the_coordinator_died_has_no_state(schedule: Play) -> None:

@@ -35,6 +35,7 @@ class MicroBatchWeights:
 
     The script divides its loss by `num_per_step`. The result is the mean over the whole step.
 
+    >>> import torch
     >>> parameter = torch.zeros(1, requires_grad=True)
     >>> weights = MicroBatchWeights(lambda: [parameter.grad], num_per_step=2)
     >>> for size, gradient in ((3, 4.0), (1, 8.0)):
