@@ -43,7 +43,7 @@ optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
 loader = DataLoader(shop.samples(), batch_size=64, shuffle=True)
 net, optimizer, loader = me.prepare(net, optimizer, loader)
 best = keras.callbacks.ModelCheckpoint("best.weights.h5", "loss", save_weights_only=True)
-callbacks = keras.callbacks.CallbackList([best] if me.is_first else [], model=model)
+callbacks = keras.callbacks.CallbackList([best], model=model)
 callbacks.on_train_begin()
 for epoch in me.epochs(2):
     callbacks.on_epoch_begin(epoch)
@@ -52,7 +52,8 @@ for epoch in me.epochs(2):
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-    callbacks.on_epoch_end(epoch, {"loss": loss.item()})
+    if me.is_first:  # it changes if the plan leaves the first agent idle
+        callbacks.on_epoch_end(epoch, {"loss": loss.item()})
     me.print("pass", epoch, loss.item())
 callbacks.on_train_end()
 """

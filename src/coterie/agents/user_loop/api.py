@@ -54,7 +54,10 @@ class ScriptAgent(ABC):
     @property
     @abstractmethod
     def is_first(self) -> bool:
-        """Whether this is the one agent that should evaluate, print and save."""
+        """Whether this is the one agent that should evaluate, print and save.
+
+        Another agent takes over when this one fails or is left idle, so do not store the value.
+        """
 
     @property
     @abstractmethod
