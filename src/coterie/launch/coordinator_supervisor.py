@@ -15,11 +15,7 @@ from typing import IO, Any
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.run_keys import remove_keys
-from coterie.machine.child_process import (
-    EXIT_INTERRUPTED,
-    EXIT_MODEL_LOST,
-    RestartCounter,
-)
+from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, RestartCounter
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs import checkpoint
 from coterie.runs.event_log import WARNING_PREFIX, count_events, follow
@@ -122,7 +118,8 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run, and return whether it did."""
-        if not self._starts.record_exit(time.monotonic()) or self.is_stop_requested:
+        may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
+        if not may_restart:
             return False
         if self.popen.returncode == EXIT_MODEL_LOST:
             has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None
