@@ -207,6 +207,7 @@ def test_a_resumed_run_keeps_its_commit(root: Path, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("lora", [8, None])
 def test_an_export_gives_the_outputs_of_the_run(root: Path, lora: int | None) -> None:
+    Path("base/special_tokens_map.json").write_text('{"eos_token": "<end>"}')
     expected = coterie.load(train(root, lora=lora))(TOKENS).logits
     load = transformers.AutoModelForCausalLM.from_pretrained
     assert not torch.allclose(load("base", dtype=torch.float32)(TOKENS).logits, expected, atol=0.01)
@@ -220,6 +221,7 @@ def test_an_export_gives_the_outputs_of_the_run(root: Path, lora: int | None) ->
         assert "no adapter to merge" in merged.output
         return
     assert not Path("tuned-merged/adapter_config.json").exists()
+    assert Path("tuned-merged/special_tokens_map.json").read_text() == '{"eos_token": "<end>"}'
     torch.testing.assert_close(load("tuned-merged")(TOKENS).logits, expected, rtol=0, atol=1e-4)
     again = ["export", "tuned-huggingface", "--to", "huggingface", "--merge", "--out", "again"]
     assert CliRunner().invoke(app, again).exit_code == 0

@@ -21,15 +21,20 @@ from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import uncompiled
 from coterie.serving import huggingface
-from coterie.serving.language_run import load_run_tokenizer
+from coterie.serving.language_run import load_run_tokenizer, locate_base
 from coterie.serving.load import TrainedModel
 from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
 from coterie.serving.source import ADAPTER_FILE, HUGGINGFACE_FILE
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.images import processor_config
+from coterie.tasks.language_model.model import without_progress_bars
 from coterie.tasks.samples import device_of
 
+TOKENIZER_FILES = (
+    *("tokenizer_config.json", "tokenizer.json", "tokenizer.model", "vocab.json", "merges.txt"),
+    *("special_tokens_map.json", "added_tokens.json"),
+)
 MERGE_TOLERANCE = 1e-3  # of the largest output
 
 
@@ -55,7 +60,7 @@ def export_folder(
         module = _merged(module)
     if isinstance(trained.source.spec, LanguageModelSpec) and not _is_adapted(module):
         _stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
-    with writing(folder):
+    with writing(folder), without_progress_bars():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
             module.save_pretrained(partial)
@@ -188,6 +193,7 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         return
     if isinstance(source.spec, LanguageModelSpec):
         load_run_tokenizer(source).save_pretrained(folder)
+        _copy_tokenizer_files(*locate_base(source), Path(folder))
         return
     reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
     has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may
@@ -195,3 +201,20 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
     if reads_tokens and name:
         with suppress(JobError):
             huggingface.load_tokenizer(name, source.root).save_pretrained(folder)
+            _copy_tokenizer_files(name, None, Path(folder))
+
+
+def _copy_tokenizer_files(name: str, revision: str | None, folder: Path) -> None:
+    """Replace saved tokenizer files by the originals, which were loaded from a folder or the cache.
+
+    The converter of llama.cpp uses transformers 4, which cannot read those that version 5 writes.
+    """
+    from huggingface_hub import try_to_load_from_cache
+
+    for file in TOKENIZER_FILES:
+        if Path(name).is_dir():
+            original: object = str(Path(name, file))
+        else:
+            original = try_to_load_from_cache(name, file, revision=revision)
+        if isinstance(original, str) and Path(original).is_file():
+            shutil.copyfile(original, folder / file)

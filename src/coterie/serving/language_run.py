@@ -28,7 +28,7 @@ def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Mo
     model: nn.Module = load_base(spec, root)
     if spec.lora is not None:
         with fork_random_state():
-            model = with_adapter(model, spec.lora, locate(spec, root)[1])
+            model = with_adapter(model, spec.lora, locate_base(source)[1])
     expected = model.state_dict() if spec.lora is None else adapter_weights(model)
     if difference := find_difference(expected, weights):
         raise CheckpointError(
@@ -45,6 +45,11 @@ def load_run_tokenizer(source: Source) -> Any:
     if signature is not None and signature.is_chat and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
     return tokenizer
+
+
+def locate_base(source: Source) -> tuple[str, str | None]:
+    """Return the folder or Hub ID of a run's base model, and its commit on the Hub."""
+    return locate(*_spec_and_root(source))
 
 
 def _spec_and_root(source: Source) -> tuple[LanguageModelSpec, str]:

@@ -31,7 +31,7 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
 
     check_unchanged(spec, root)
     name, revision = locate(spec, root)
-    with pretrained_errors(name), fork_random_state(), _without_progress_bars():
+    with pretrained_errors(name), fork_random_state(), without_progress_bars():
         model, report = transformers.AutoModelForCausalLM.from_pretrained(
             name,
             revision=revision,
@@ -109,8 +109,8 @@ def keep_only_adapter_in_state(model: nn.Module) -> None:
 
 
 @contextmanager
-def _without_progress_bars() -> Iterator[None]:
-    """Hide the progress bars of transformers, which would break into the run's screen."""
+def without_progress_bars() -> Iterator[None]:
+    """Hide the progress bars of transformers, which would break into a command's output."""
     from transformers.utils import logging
 
     was_enabled = logging.is_progress_bar_enabled()
