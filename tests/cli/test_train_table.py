@@ -108,6 +108,12 @@ def test_an_edited_job_file_is_kept(folder):
     assert Path("mine.yaml").read_text() == "# edited"
 
 
+def test_init_names_a_module_although_a_folder_has_its_name(folder):
+    (folder / "mnist").mkdir()
+    coterie("init --task mnist")
+    assert "mnist:model" in (folder / "job.yaml").read_text()
+
+
 def test_init_writes_a_job_that_finds_its_table(folder):
     Path("jobs").mkdir()
     coterie("init jobs/a.yaml --task people.csv --label income")

@@ -20,6 +20,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data import base_model
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import launch
+from coterie.serving.generation.packed_runner import PackedRunner
 from coterie.serving.load import load_trained
 from coterie.serving.source import Source
 from coterie.tasks.language_model import loss, task
@@ -90,6 +91,14 @@ def test_loss_and_gradient_equal_those_of_a_padded_batch(
     assert loss.mean_loss(model, rows) == pytest.approx(expected.item(), rel=1e-5)
     for parameter, gradient in zip(model.parameters(), gradients, strict=True):
         torch.testing.assert_close(parameter.grad, gradient, rtol=1e-3, atol=1e-5)
+
+
+def test_generation_in_the_same_process_does_not_change_the_loss() -> None:
+    model, rows = tiny("llama"), examples()
+    expected = padded_loss(model, rows).item()
+    enable_packing(model)
+    PackedRunner(tiny("llama"))  # Both register an attention function with transformers.
+    assert loss.mean_loss(model, rows) == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.fixture

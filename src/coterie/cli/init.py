@@ -102,10 +102,11 @@ def init(
 def _find_data(path: Path, task: str, kind: InitKind, options: DataOptions) -> Path | None:
     """Return the data that the argument or `--task` names, or None for a task in Python."""
     data = Path(task) if task else path
-    is_package = bool(task) and data.is_dir() and any(data.glob("*.py"))
+    # A module often has the name of the folder with its data, so a folder needs its slash.
+    is_module = bool(task) and data.is_dir() and not task.endswith("/") and not options.model
     if task and path.suffix.lower() in TABLE_SUFFIXES:
         raise JobError(f"{path} is a table, so it needs no --task. Remove --task.")
-    if not options.is_data(data) or is_package:
+    if not options.is_data(data) or is_module:
         return None
     if kind is InitKind.REINFORCEMENT:
         raise JobError(f"Reinforcement learning needs an environment, not {data}. Remove --kind.")

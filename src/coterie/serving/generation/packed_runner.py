@@ -16,7 +16,7 @@ from torch.nn import functional
 
 from coterie.serving.generation.scheduler import Allocate, Batch, Chunk
 
-ATTENTION = "coterie_packed"
+ATTENTION = "coterie_cached"  # The registry is global, so training uses another name.
 
 # The tests compare each of these with transformers. An architecture belongs here only if nothing
 # but attention mixes tokens, and if it tells the attention function about its sliding window.
