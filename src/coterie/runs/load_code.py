@@ -99,6 +99,7 @@ def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
         spec is None
         or isinstance(spec, MultiSpec | SeparateSpec | ReinforcementSpec | LanguageModelSpec)
         or spec.kind not in PLAIN_KINDS
+        or spec.model is None
     ):
         return (), "...  # as the job makes it"
     return _call_text(spec.model)

@@ -115,7 +115,8 @@ def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path) -> Scores:
     rows = read_dataset(path, spec, is_training=False, remedy="Correct it, or remove its row.")
     (inputs, labels_S), device = rows.tensors, device_of(model.module)
     with torch.inference_mode():
-        parts = [call_module(model.module, part, device) for part in inputs.split(SCORE_BATCH_SIZE)]
+        batches = torch.split(inputs, SCORE_BATCH_SIZE)
+        parts = [call_module(model.module, batch, device) for batch in batches]
     classes = _classes_of(model, loss="") if spec.classes else ()
     return _score(as_array(torch.cat(parts)), labels_S.flatten().numpy(), classes, True)
 
