@@ -3,6 +3,7 @@
 import contextlib
 import csv
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -12,11 +13,15 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.config.job import load_job
+from coterie.config.table_spec import TableSpec
 from coterie.errors import JobError
+from coterie.serving.http.app import ServingApp
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict
 from coterie.serving.input_forms import read_files
 from coterie.serving.open import open_model
+from tests.support.asgi import answer_of
+from tests.support.http_server import serving
 from tests.support.served_run import make_run
 
 NEW = [{"job": "Nurse", "age": None, "id": 7}, {"job": "clerk", "age": "50", "id": 8}]
@@ -66,6 +71,47 @@ def test_files_and_requests_give_the_same_predictions(folder):
         respond(model, inputs={"age": [None, 50], "job": ["nurse", "clerk"]}),
     ):
         np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def test_responses_name_the_class_and_warn_about_unknown_categories(folder):
+    def post(path, **body):
+        return answer_of(ServingApp(open_model("people")), "POST", path, body).json
+
+    v1, v2 = "/v1/models/people:predict", "/v2/models/people/infer"
+    response = post(v1, instances=NEW)
+    assert [row["prediction"] for row in response["predictions"]] == ["high", "low"]
+    assert "warnings" not in response
+    response = post(v1, inputs={"age": [30, 30], "job": ["nurse", "nures"]})
+    assert response["outputs"]["prediction"][0] == "high"
+    assert "'nures', first in record 2" in response["warnings"][0]
+    age = {"name": "age", "datatype": "FP64", "shape": [1], "data": [30]}
+    job = {"name": "job", "datatype": "BYTES", "shape": [1], "data": ["nures"]}
+    assert "'nures'" in post(v2, inputs=[age, job])["parameters"]["warnings"]
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium on PATH")
+def test_the_page_suggests_categories_and_accepts_missing_values(folder, monkeypatch):
+    monkeypatch.setattr("coterie.serving.http.server.HAND_OVER_S", 0)
+    api = pytest.importorskip("playwright.sync_api")
+    with serving(open_model("people")) as (port, _), api.sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+        page.set_default_timeout(120_000)
+        page.goto(f"http://127.0.0.1:{port}")
+        page.get_by_label("job").fill("nurse")
+        assert page.locator("option").all_text_contents() == ["clerk", "nurse"]
+        page.click("text=Predict")
+        assert page.locator("td").first.text_content() == "high"
+        page.get_by_label("job").fill("nures")
+        page.click("text=Predict")
+        assert "'nures'" in page.locator("#error:not(:empty)").text_content()
+
+
+def test_a_holdout_beside_a_test_file_is_refused(folder):
+    task = {**load_job("people.yaml").task.model_dump(by_alias=True), "test": "people.csv"}
+    assert TableSpec(**task).test == "people.csv"
+    with pytest.raises((JobError, ValueError), match="Remove `holdout` or `test`"):
+        TableSpec(**{**task, "holdout": 0.5})
 
 
 def test_wrong_records_are_refused(folder):

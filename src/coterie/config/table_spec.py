@@ -111,6 +111,8 @@ class TableSpec(JobSection):
         _check_unique(self.classes or (), "`classes`")
         if self.classes and (self.label_mean, self.label_std) != (0, 1):
             raise JobError("`label_mean` and `label_std` do not apply to `classes`. Remove them.")
+        if self.test is not None and self.holdout != TableSpec.model_fields["holdout"].default:
+            raise JobError("Nothing is held out if `test` is set. Remove `holdout` or `test`.")
         return self
 
 

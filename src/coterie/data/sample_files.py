@@ -22,7 +22,13 @@ from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note
 from coterie.data.images import IMAGES, list_images
 from coterie.data.json_samples import JsonSamples, parse_json
 from coterie.data.records import JSON_SUFFIXES, PARQUET, json_cells, read_records
-from coterie.data.table_encoding import known_values, read_columns, record_cells, unknown_categories
+from coterie.data.table_encoding import (
+    READ_AS_NONE,
+    known_values,
+    read_columns,
+    record_cells,
+    unknown_categories,
+)
 from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import join_some, printable
@@ -96,7 +102,7 @@ class FileReader:
         table = read_records(path, self.columns, known_values(self.encoding), by_position=True)
         samples, notes = self._from_records(table)
         unknown = unknown_categories(table, self.encoding)
-        notes += [f"{text} The model reads other values as none of these." for text in unknown]
+        notes += [f"{text} {READ_AS_NONE}" for text in unknown]
         warn(path, [*table.notes, *notes])
         return samples
 

@@ -29,6 +29,7 @@ MISSING, UNKNOWN = -1, -2  # in place of the index of a category
 # These mark missing inputs, but as labels they are more often classes.
 CLASS_WORDS = ("none", "-")
 RECORD_INPUT = "cells"
+READ_AS_NONE = "The model reads other values as none of these."
 
 
 def spelling(name: str) -> str:

@@ -45,6 +45,11 @@ from coterie.serving.http.routes import (
     server_routes,
     unknown_path,
 )
+from coterie.serving.http.table_responses import (
+    category_warnings,
+    table_columns,
+    write_table_predictions,
+)
 from coterie.serving.model import Arrays, ServedModel, batching_of, is_language_model
 from coterie.serving.rows import Outputs
 
@@ -188,7 +193,7 @@ class ServingApp:
             outputs = await self._predict(_model_for(plan, model), inputs)
         finally:
             self._bodies.release(body)
-        response, json_bytes = protocol.write(plan, outputs)
+        response, json_bytes = protocol.write(plan, outputs, category_warnings(inputs, model))
         self.figures.add_response(time.perf_counter() - start_s)
         if json_bytes is None:
             return Response(response)
@@ -209,9 +214,12 @@ class ServingApp:
             outputs = await self._predict(model, request.inputs)
         finally:
             self._bodies.release(body)
-        response = tf_serving.write_predictions(
-            outputs, model, request.is_by_row, request.num_rows, request.signature
-        )
+        if table_columns(model):
+            response = write_table_predictions(request.inputs, outputs, model, request.is_by_row)
+        else:
+            response = tf_serving.write_predictions(
+                outputs, model, request.is_by_row, request.num_rows, request.signature
+            )
         self.figures.add_response(time.perf_counter() - start_s)
         return Response(response)
 

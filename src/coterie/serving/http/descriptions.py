@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from coterie import __version__
 from coterie.data.arrays import TensorSpec
+from coterie.serving.class_predictions import PREDICTION, PROBABILITY
 from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model
 from coterie.serving.http.openai_api.parameters import (
@@ -19,6 +20,7 @@ from coterie.serving.http.openai_api.parameters import (
     Parameters,
 )
 from coterie.serving.http.response import CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, MODELS_PATH
+from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
 from coterie.serving.model import ServedModel, batching_of
 
@@ -175,6 +177,7 @@ def describe_server() -> dict[str, Any]:
 
 def describe_model(model: ServedModel) -> dict[str, Any]:
     """Return the body for `GET /v2/models/NAME`."""
+    categories = {column.name: column.categories for column in table_columns(model)}
     return {
         "name": model.name,
         "versions": [model.version],
@@ -187,6 +190,7 @@ def describe_model(model: ServedModel) -> dict[str, Any]:
             "logits": sorted(getattr(model, "logits", ())),
             "batch_axes": {spec.name: spec.batch_axis for spec in model.outputs},
             "runs_alone": batching_of(model).obstacle,
+            **({"categories": categories} if categories else {}),
             **(
                 {"chat_template": getattr(model, "applies_template", False)}
                 if can_chat(model)
@@ -229,6 +233,9 @@ def describe_signature(model: ServedModel) -> dict[str, Any]:
     outputs = {DEFAULT_SIGNATURE: signature_outputs(model, DEFAULT_SIGNATURE)}
     if len(outputs[DEFAULT_SIGNATURE]) < len(model.outputs):
         outputs[FULL_SIGNATURE] = model.outputs
+    if table_columns(model) and model.class_names:
+        chosen = TensorSpec(PREDICTION, "BYTES", (-1,)), TensorSpec(PROBABILITY, "FP64", (-1,))
+        outputs[DEFAULT_SIGNATURE] = [*chosen, *model.outputs]
     signatures = {
         name: {
             "inputs": {spec.name: _tensorflow_tensor(spec) for spec in model.inputs},

@@ -174,9 +174,11 @@ class OpenInference:
         plan = (self._plan_repeated if num <= MAX_CACHED_BYTES else self._plan)(bytes(body[:num]))
         return plan, plan.arrays(body, num)
 
-    def write(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int | None]:
+    def write(
+        self, plan: InferPlan, outputs: Arrays, warnings: Sequence[str] = ()
+    ) -> tuple[bytes, int | None]:
         """Return the response body, and the length of its JSON if binary data follows."""
-        if plan.is_all_binary:
+        if plan.is_all_binary and not warnings:
             return self._write_binary(plan, outputs)
         described, binary = [], []
         for wanted in plan.outputs:
@@ -197,7 +199,9 @@ class OpenInference:
             else:
                 tensor["data"] = json_from_array(array.reshape(-1))
             described.append(tensor)
-        response = {**self._head, "outputs": described}
+        response: dict[str, Any] = {**self._head, "outputs": described}
+        if warnings:  # The protocol does not allow a list as a parameter.
+            response["parameters"] = {"warnings": " ".join(warnings)}
         if plan.id:
             response["id"] = plan.id
         text = orjson.dumps(response, option=orjson.OPT_SERIALIZE_NUMPY)
