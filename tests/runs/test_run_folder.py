@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coterie.config.job import CallableRef, Job, TaskSpec, load_job
-from coterie.errors import CoterieError
+from coterie.errors import CoterieError, JobError
 from coterie.runs.checkpoint import load, save
 from coterie.runs.event_log import EventLog
 from coterie.runs.find_run import reserve_folder
@@ -34,6 +34,36 @@ def test_a_refused_job_leaves_no_new_folder(tmp_path: Path) -> None:
     with pytest.raises(CoterieError, match="no model"), open_run_folder(job(), tmp_path, None):
         raise RunRefused("no model")
     assert list(tmp_path.iterdir()) == []
+
+
+AGE = {"name": "age", "bins": [0, 9]}
+TABLE = {"kind": "table", "train": "a.csv", "label": "y", "classes": ["a", "b"], "columns": [AGE]}
+IMAGES = {"kind": "images", "train": "photos", "classes": ["a", "b"]}
+
+
+@pytest.mark.parametrize(
+    ("task", "key", "value"),
+    [
+        (TABLE, "classes", ["b", "a"]),
+        (TABLE, "columns", [{**AGE, "bins": [0, 99]}]),
+        (IMAGES, "classes", ["b", "a"]),
+        (IMAGES, "std", [0.2]),
+    ],
+)
+def test_a_resume_cannot_change_the_preprocessing(tmp_path: Path, task, key, value) -> None:
+    def changed(**keys) -> Job:
+        return Job.model_validate({**job().model_dump(by_alias=True), "task": {**task, **keys}})
+
+    with open_run_folder(changed(), tmp_path, None) as folder:
+        (folder / "checkpoints").mkdir()
+    with open_run_folder(changed(train="moved"), tmp_path, folder):
+        pass
+    with (
+        pytest.raises(JobError, match=f"`task.{key}` cannot change"),
+        open_run_folder(changed(**{key: value}), tmp_path, folder),
+    ):
+        pass
+    assert load_job(folder / "job.yaml").task == changed(train="moved").task
 
 
 def test_a_log_that_the_reason_names_is_kept(tmp_path: Path) -> None:

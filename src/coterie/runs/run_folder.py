@@ -10,7 +10,9 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, dump_job, load_job
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
@@ -23,6 +25,19 @@ from coterie.runs.run_lock import check_unused, exclusive_use
 
 Count = Annotated[int, Field(ge=0)]
 Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
+
+# The keys of a table or image task that give the model's inputs and outputs their meaning.
+PREPROCESSING_KEYS = {
+    "label",
+    "label_mean",
+    "label_std",
+    "classes",
+    "columns",
+    "size",
+    "channels",
+    "mean",
+    "std",
+}
 
 
 class RunRefused(CoterieError):
@@ -66,6 +81,25 @@ def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
             )
 
 
+def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
+    """Refuse a change under which the run's existing weights would give wrong predictions."""
+    if not isinstance(job.task, TableSpec | ImagesSpec):
+        return
+    try:
+        previous = type(job.task).model_validate(read_mapping(previous_job_file, "job").get("task"))
+    except (JobError, ValidationError):
+        return
+    before, after = (
+        spec.model_dump(include=PREPROCESSING_KEYS, exclude={"columns": {"__all__": {"other"}}})
+        for spec in (previous, job.task)
+    )
+    if changed := [key for key in after if after[key] != before[key]]:
+        raise JobError(
+            f"`task.{changed[0]}` cannot change when a run resumes, because its weights depend on "
+            f"it. Restore it from {previous_job_file}, or start a new run."
+        )
+
+
 @contextmanager
 def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]:
     """Lock a new or resumed run folder, and write the job file into it.
@@ -74,6 +108,8 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
     gets its previous job file back.
     """
     resumed_folder = None if resume is None else _folder_of_run(resume)
+    if resumed_folder is not None:
+        _check_same_preprocessing(job, resumed_folder / "job.yaml")
     with ExitStack() as stack:
         try:
             run_folder = resumed_folder or reserve_folder(runs, job.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,8 @@ def _standardised_mse(predictions: Tensor, targets: Tensor, std: float) -> Tenso
 def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> Supervised:
     """Build the task on datasets that are already encoded."""
     require_package("sklearn", "a table task", "tables")
+    # Importing it in the first evaluation would stall every agent, and distort the measured speed.
+    importlib.import_module("sklearn.metrics")
     mse = functools.partial(_standardised_mse, std=spec.label_std)
     return Supervised(
         name,
