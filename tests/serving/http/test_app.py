@@ -180,3 +180,11 @@ def test_overload_is_refused_with_the_seconds_after_which_to_ask_again():
     has_begun, may_end = threading.Event(), threading.Event()
     refused, second = asyncio.run(overload())
     assert (refused.status, refused.headers[b"retry-after"], second.status) == (503, b"1", 200)
+
+
+def test_only_the_openai_routes_have_errors_in_its_format():
+    app = ServingApp(SumModel())
+    assert [each["id"] for each in answer_of(app, "GET", "/v1/models").json["data"]] == ["sums"]
+    refused = answer_of(app, "POST", "/v1/chat/completions", {})
+    assert (refused.status, refused.json["error"]["param"]) == (404, "model")
+    assert isinstance(answer_of(app, "POST", "/v1/models/sums:predict", {}).json["error"], str)

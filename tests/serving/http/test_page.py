@@ -16,8 +16,9 @@ from tests.support.http_server import serving
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
 
-def test_only_the_script_of_the_page_may_run():
-    page = page_response()
+@pytest.mark.parametrize("name", ["page.html", "chat.html"])
+def test_only_the_script_of_the_page_may_run(name):
+    page = page_response(name)
     (script,) = re.findall(rb"<script>(.*?)</script>", page.body, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest())
     policy = dict(page.headers)[b"content-security-policy"]
