@@ -119,7 +119,8 @@ def _respond(
     request, num_forgotten = conversation.ask(text, sampling, max_tokens)
     if num_forgotten:
         _warn(f"The context is full, so the model forgets the {num_forgotten} oldest messages.")
-    pieces, reason = [], None
+    pieces: list[str] = []
+    reason = None
     try:
         for output in model.engine.stream(request):
             pieces.append(output.text if any(pieces) else output.text.lstrip())

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coterie.serving import source as sources
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import ServingApp
+    from coterie.serving.model import ServedModel
     from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.replicas.pool import ReplicaPool
     from coterie.transport.control.keys import JoinKey
@@ -146,7 +147,7 @@ def _application(
     from coterie.serving.replacing import NewerModels
 
     app = ServingApp(options.open_model(source, runs), options.limits, access)
-    newer = NewerModels(
+    newer: NewerModels[ServedModel] = NewerModels(
         lambda: newest_version(source, options.step, runs=runs),
         lambda: options.open_model(source, runs),
     )

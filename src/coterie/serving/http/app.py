@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -138,7 +138,9 @@ class ServingApp:
                 [(b"allow", allowed.encode())],
             )
         if EMIT in scope:
-            return await cast(Any, handler)(headers, receive, scope[EMIT])
+            return await cast("Callable[..., Awaitable[Response]]", handler)(
+                headers, receive, scope[EMIT]
+            )
         return await handler(headers, receive)
 
     @cached_property

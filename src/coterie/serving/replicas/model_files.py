@@ -36,8 +36,8 @@ class ModelFiles:
         """Read the current files of a run, or of a Hugging Face folder."""
         if source.is_huggingface:
             paths = [p for p in source.path.iterdir() if HUGGINGFACE_FILES.fullmatch(p.name)]
-            files = {path.name: _mapped(path) for path in paths if path.stat().st_size}
-            return cls(source.newest_version(), "", files)
+            mapped = {path.name: _mapped(path) for path in paths if path.stat().st_size}
+            return cls(source.newest_version(), "", mapped)
         weights, signature = source.weights(step), source.signature()
         event = {} if signature is None else signature.model_dump(mode="json")
         events = (
