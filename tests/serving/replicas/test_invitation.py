@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from coterie.agents.welcome import make_hello, receive_welcome
+from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
 from coterie.serving.replicas.invitation import Invitation, ReplicaAdmission
 from coterie.serving.source import Source
+from coterie.tasks.allowed_calls import check_calls
 from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Welcome
@@ -45,6 +47,20 @@ def test_a_name_is_given_once(admission):
 def test_another_key_is_refused(admission):
     with pytest.raises(JoinError):
         check_join_key(admission[0], CoordinatorKeys.make().join_key, "eve", TIMEOUT_S)
+
+
+def test_a_replica_may_join_wherever_the_training_data_is(tmp_path):
+    task = {"kind": "images", "train": "../photos", "test": "/photos", "classes": ["a", "b"]}
+    keys = {"name": "photos", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"epochs": 1}}
+    source = Source(tmp_path, "photos", parse_job({**keys, "task": task, "root": str(tmp_path)}))
+    secrets = CoordinatorKeys.make()
+    invitation = Invitation("127.0.0.1:0", source, "best", {}, False, lambda *_: None)
+    opened = invitation.open(secrets, "photos", "127.0.0.1:1#" + "0" * 40, lambda name: False)
+    try:
+        offer = join(opened.endpoint, secrets.join_key, "ann").job
+    finally:
+        opened.close()
+    check_calls(parse_job(offer["run"]), (), ())
 
 
 def test_weights_alone_cannot_be_shared(tmp_path):

@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.serving.replicas.model_files import ModelFiles
@@ -58,6 +60,10 @@ class Invitation:
     ) -> ReplicaAdmission:
         """Start admitting machines, and tell them the job and the `address` to connect to."""
         job = self.source.job and self.source.job.model_copy(update={"root": self.source.root})
+        if job and isinstance(job.task, TableSpec | ImagesSpec):
+            # Replicas read no training data, but would refuse a path outside their root.
+            task = job.task.model_copy(update={"train": ".", "test": None})
+            job = job.model_copy(update={"task": task})
         code = read_sources(job) if job else {}
         offer = {
             "kind": "serving",
