@@ -52,7 +52,7 @@ def choose_runner(module: Any, limits: Limits) -> tuple[Runner, str]:
     Raises:
         UnsupportedModel: If no runner gives the logits of the module's `generate`.
     """
-    model = base_model(module.eval())
+    model: Any = base_model(module.eval())
     is_tokenwise = _has_tokenwise_adapters(module)
     is_known = is_tokenwise and is_known_architecture(model)
     if device_of(module).type == "cpu":

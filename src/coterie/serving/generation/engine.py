@@ -216,7 +216,7 @@ def _context_tokens(config: Any) -> int:
     if rope.get("rope_type") == "longrope":
         # Beyond this length the model switches frequencies, which invalidates all cached keys.
         key = "original_max_position_embeddings"
-        return min(limit, int(rope.get(key) or getattr(config, key, limit)))
+        return min(limit, int(rope.get(key) or getattr(config, key, 0) or limit))
     return limit
 
 
