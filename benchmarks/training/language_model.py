@@ -170,6 +170,8 @@ def train_on_hosts(task: LanguageModel, args: argparse.Namespace, num_hosts: int
     plans, commits, scores = (
         select(events, kind=kind) for kind in ("decision", "committed", "scores")
     )
+    if not scores:
+        raise RuntimeError(f"The run did not finish within {TIMEOUT_S:g} s.")
     training_s = commits[-1]["time_s"] - plans[0]["time_s"]
     chosen = plans[-1]["chosen"]
     return {

@@ -8,7 +8,7 @@ import torch
 from coterie.engines.simulation.faults import Fault
 from coterie.leases import epoch_order
 from coterie.training.learner import ModelLearner
-from tests.engines.conftest import NUM_TRAIN, PACE, Played, finished_epochs
+from tests.engines.conftest import NUM_TRAIN, PACE, Played, finished_epochs, world
 
 COSTS = tuple(1 + n * n % 97 for n in range(NUM_TRAIN))
 
@@ -35,6 +35,14 @@ def test_balanced_steps_end_sooner_with_the_same_weights(played, monkeypatch) ->
     balanced = played("all-reduce", num_epochs=2.0)
     assert waiting_time(balanced) < 0.9 * waiting_time(plain)
     torch.testing.assert_close(balanced.agreed[0], plain.agreed[0])
+
+
+def test_long_samples_do_not_make_an_agent_seem_slow(played, monkeypatch) -> None:
+    # The simulated time stays the same, so twice the work means twice the speed.
+    monkeypatch.setattr(ModelLearner, "excess_cost", lambda self, indices: float(len([*indices])))
+    pace = played("all-reduce", num_epochs=8.0).of("pace")[-1]
+    simulated_s = world().device(pace["member"]).step_s(pace["batch"])
+    assert pace["step_s"] == pytest.approx(simulated_s / 2, rel=0.05)
 
 
 def test_each_sample_is_still_used_once_when_an_agent_dies(played, witness, monkeypatch) -> None:

@@ -42,9 +42,10 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
     option, ideal = chosen.option, ideal_samples_per_s(world)
     subject = "one agent" if len(option.shares) == 1 else strategy_name(option.strategy)
     spends = f" It spends {_describe_round(option)}." if len(option.shares) > 1 else ""
+    form = ",.0f" if option.throughput_per_s >= 1 else ".2g"
     return capitalize(
-        f"{lead}{subject} should reach {option.throughput_per_s:,.0f} samples/s, which is "
-        f"{option.throughput_per_s / ideal:.0%} of the {ideal:,.0f} that all agents would reach "
+        f"{lead}{subject} should reach {option.throughput_per_s:{form}} samples/s, which is "
+        f"{option.throughput_per_s / ideal:.0%} of the {ideal:{form}} that all agents would reach "
         f"without communication.{spends}"
     )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -146,6 +146,15 @@ class ModelLearner:
     def sample_costs(self) -> tuple[int, ...]:
         """The relative work for each training sample, or () if it is not known to vary."""
         return self.task.sample_costs if isinstance(self.task, LanguageModel) else ()
+
+    def excess_cost(self, indices: Iterable[int]) -> float:
+        """Return how much more work some samples are than average ones, in average samples."""
+        costs = self.sample_costs
+        return sum(costs[index] / self._mean_cost - 1 for index in indices) if costs else 0.0
+
+    @functools.cached_property
+    def _mean_cost(self) -> float:
+        return sum(self.sample_costs) / len(self.sample_costs)
 
     @property
     def can_stream(self) -> bool:

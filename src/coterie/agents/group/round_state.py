@@ -177,6 +177,7 @@ class RoundWork:
     skip_reason: str = ""  # why it contributes nothing
     is_step_skipped: bool = False  # by a user's loop, on purpose
     missed_step_reason: str = ""  # why its fast-link group took a step without it
+    excess_cost: float = 0.0  # see RoundReport
 
 
 @dataclass(frozen=True)
@@ -236,6 +237,7 @@ class PendingReport:
     norms: tuple[float, float, float, float, float] | None = None  # see RoundReport
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
+    excess_cost: float = 0.0  # see RoundReport
     _timing_began_s: float = 0.0  # of the latest timing
     _timing_ended_s: float = 0.0
 
@@ -295,6 +297,7 @@ class PendingReport:
         self.num_steps += work.num_steps
         self.loss_sum += work.loss_sum
         self.compute_s += work.compute_s
+        self.excess_cost += work.excess_cost
         self.exchange_s += work.exchange_s
 
     def add_empty_round(self, round_number: int, cohort: tuple[str, ...]) -> None:
@@ -325,6 +328,7 @@ class PendingReport:
             regroup_gap_s=self.gap_s,
             digest=self.digest,
             norms=self.norms,
+            excess_cost=self.excess_cost,
             compute_timings=tuple((n, k, max(0.0, s)) for n, k, s in self._latest_timings()),
             cores=get_granted_cores(),
             edits_gradients=self.edits_gradients,

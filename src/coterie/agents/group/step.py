@@ -125,6 +125,7 @@ def begin_round(
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
     work.shares, work.batches = member.shares(leases), batches
+    work.excess_cost = member.learner.excess_cost(index for batch in batches for index in batch)
     member.batch_in_progress = min(lease.batch, work.num_samples)
     return work
 

@@ -43,6 +43,7 @@ MIN_REPORTS = 3  # reports needed for an update
 NUM_AGREEING = 2  # consecutive measurements that confirm a jump
 MAX_NOISE_LOG_RATIO = 0.99 * JUMP_LOG_RATIO
 NOISE_SMOOTHING = 0.2  # smoothing factor for the noise of step times
+MIN_COST = 1e-4  # of a sample, relative to the mean; a report beyond this is not plausible
 OBSERVATION_S = 2.0  # this much training counts as one observation
 MAX_OBSERVATIONS = 8  # per update; more would hardly change the estimate
 
@@ -78,9 +79,12 @@ def _is_storing(run: Run, name: str) -> bool:
 
 def _record_timings(run: Run, name: str, report: RoundReport) -> None:
     batch = max(1, round(report.num_samples / report.num_steps))
-    step_s = report.compute_s / report.num_steps
+    # An agent that was given long samples is not slow, so times are those of average samples.
+    cost = 1 + report.excess_cost / max(1, report.num_samples)
+    cost = cost if MIN_COST < cost < 1 / MIN_COST else 1.0
+    step_s = report.compute_s / report.num_steps / cost
     timings = [
-        (max(1, round(num / steps)), seconds / steps)
+        (max(1, round(num / steps)), seconds / steps / cost)
         for num, steps, seconds in report.compute_timings
         if steps > 0 and seconds > 0 and math.isfinite(seconds)
     ]

@@ -80,7 +80,7 @@ class LanguageModel:
             total.update(example["input_ids"].tobytes() + example["labels"].tobytes())
         return total.hexdigest()
 
-    @property
+    @cached_property
     def sample_costs(self) -> tuple[int, ...]:
         """The tokens of each example, by which steps are divided among agents."""
         examples = self.examples.train if self.num_train <= MAX_COSTS else ()

@@ -206,6 +206,7 @@ class RoundReport(WireMessage):
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
+    excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
 
 
 class Reconnected(WireMessage):
