@@ -87,7 +87,8 @@ def _attend_by_example(
     if lengths is None:
         return attend(module, query, key, value, attention_mask, **options)[0], None
     outputs, start = [], 0
-    for parts in zip(*(each.split(lengths, dim=2) for each in (query, key, value)), strict=True):
+    split = (torch.split(each, list(lengths), dim=2) for each in (query, key, value))
+    for parts in zip(*split, strict=True):
         own = slice(start, start + parts[0].shape[2])
         mask = None if attention_mask is None else attention_mask[..., own, own]
         outputs.append(attend(module, *parts, mask, **options)[0])
