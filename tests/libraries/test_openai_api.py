@@ -369,10 +369,33 @@ def test_predict_applies_the_template_unless_told_otherwise(folder, tmp_path):
         assert found == {"output": reference(folder, prompt, 6)[0]}
 
 
-def test_a_base_model_chats_with_the_plain_template(folder, script):
+def test_the_length_limit_of_a_served_model_is_the_default_of_its_requests(folder):
+    app = ServingApp(open_model(folder, device="cpu", use={"max_tokens": 3}))
+
+    async def num_tokens(path, body):
+        response = await ask(app, "POST", path, {**body, "ignore_eos": True})
+        return response.json["usage"]["completion_tokens"]
+
+    async def check():
+        for path, body in (CHAT, {"messages": HELLO}), ("/v1/completions", {"prompt": "Hi"}):
+            assert await num_tokens(path, body) == 3
+            assert await num_tokens(path, {**body, "max_tokens": 5}) == 5
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("use", ["chat_template=false", "columns=[question]"])
+def test_the_chat_command_refuses_settings_that_it_would_ignore(folder, use):
+    done = CliRunner().invoke(cli, ["chat", str(folder), "Hi", "--use", use])
+    assert done.exit_code != 0
+    assert "Remove it from --use" in " ".join(done.stderr.split())
+
+
+@pytest.mark.parametrize("gap", ["\n", "\n\n"])
+def test_a_base_model_chats_with_the_plain_template(folder, script, gap):
     base = open_model(folder, device="cpu")
     base.tokenizer.chat_template = None
-    script(" Hi.\nUser: Bye")
+    script(f" Hi.{gap}User: Bye")
     (choice,) = answer_of(ServingApp(base), "POST", CHAT, {"messages": HELLO}).json["choices"]
     assert (choice["message"]["content"], choice["finish_reason"]) == ("Hi.", "stop")
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 CLEAR, EXIT = "/clear", "/exit"
 MAX_TOKENS = 1024
+PREDICTION_KEYS = frozenset({"chat_template", "columns"})
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,10 @@ def chat(
     with command_output(as_json) as write_output:
         from coterie.serving.conversation import Conversation
 
+        if ignored := options.use_keys.keys() & PREDICTION_KEYS:
+            raise JobError(
+                f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
+            )
         conversation = Conversation.start(options.open_model(source, runs), options.system)
         model = conversation.model
         if not model.tokenizer.chat_template:

@@ -27,7 +27,7 @@ from coterie.tasks.data_signature import INPUT
 from coterie.tasks.samples import device_of
 
 MAX_RESPONSE_TOKENS = 512  # for a chat model, which usually ends its response earlier
-NEXT_TURN = "\nUser:"  # A base model continues the plain template with this.
+NEXT_TURNS = ("\n\nUser:", "\nUser:")  # A base model continues the plain template with these.
 TOKEN_INPUTS = tuple(TensorSpec(name, "INT64", (-1, -1)) for name in (TOKENS, MASK))
 SAMPLING_SETTINGS = ("temperature", "top_p", "top_k", "min_p")
 # The settings of a generation config that the engine applies, or that do not affect greedy text.
@@ -128,7 +128,7 @@ class LanguageModel(TextGenerator):
     ) -> Request:
         """Return a request for the assistant's next message."""
         prompt = tuple(render_prompt(self.tokenizer, messages, tools))
-        return Request(prompt, stop=() if self.tokenizer.chat_template else (NEXT_TURN,))
+        return Request(prompt, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
 
     def text_requests(self, inputs: Arrays) -> list[Request] | None:
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from coterie.serving.language_model import LanguageModel
 
 MIN_REFUSED_BYTES = 1 << 16  # A shorter prompt is quick to tokenize.
+DEFAULT_COMPLETION_TOKENS = 16  # as in OpenAI's API
 
 
 def make_choices(
@@ -55,7 +56,8 @@ def _text_request(
 ) -> Request:
     _check_size(prompt, model)
     tokens = model.tokenize(prompt) if isinstance(prompt, str) else tuple(prompt)
-    return Request(tokens, max_tokens=parameters.max_tokens, logprobs=parameters.logprobs)
+    max_tokens = parameters.max_tokens or model.max_tokens or DEFAULT_COMPLETION_TOKENS
+    return Request(tokens, max_tokens=max_tokens, logprobs=parameters.logprobs)
 
 
 def _chat_request(
@@ -70,7 +72,7 @@ def _chat_request(
         raise InvalidRequest(str(error), "messages") from None
     request = replace(
         request,
-        max_tokens=parameters.max_completion_tokens or parameters.max_tokens,
+        max_tokens=parameters.max_completion_tokens or parameters.max_tokens or model.max_tokens,
         logprobs=parameters.top_logprobs if parameters.logprobs else None,
     )
     if not tools:

@@ -134,7 +134,6 @@ class CompletionParameters(GenerationParameters):
     """The body of a request for a text completion."""
 
     prompt: Any
-    max_tokens: Count | None = 16  # OpenAI's default
     logprobs: Annotated[int, Field(ge=0, le=20)] | None = None
 
     def prompts(self) -> list[str | list[int]]:
