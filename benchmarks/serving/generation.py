@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import transformers
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from coterie.data.chat_template import render_prompt
@@ -69,6 +68,8 @@ def with_generate(model: Any, prompts: Prompts, num_tokens: int) -> Prompts:
 
 
 def with_generate_batch(model: Any, prompts: Prompts, num_tokens: int) -> Prompts:
+    import transformers
+
     config = transformers.GenerationConfig(
         do_sample=False, max_new_tokens=num_tokens, eos_token_id=-1
     )
@@ -99,6 +100,8 @@ def llama_cpp_seconds(program: Path, gguf: Path, prompts: Prompts, num_tokens: i
 
 def load_arms(name: str) -> tuple[Prompts, dict[int, dict[str, Arm]]]:
     """Return the prompts, and the arms for each number of clients."""
+    import transformers
+
     engine = load_engine(name, device="cpu")
     load = partial(transformers.AutoModelForCausalLM.from_pretrained, download(name))
     full, half = load(dtype=torch.float32), load(dtype=torch.bfloat16)

@@ -23,11 +23,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import datasets
-import peft
 import torch
-import transformers
-import trl
 
 from benchmarks.common.data import data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
@@ -73,6 +69,8 @@ def count_tokens(task: LanguageModel, indices: Sequence[int]) -> int:
 
 def make_learner(task: LanguageModel, num_steps: int) -> ModelLearner:
     """Create a learner with the optimizer and the schedule that SFTTrainer has by default."""
+    import transformers
+
     adamw = functools.partial(torch.optim.AdamW, lr=LEARNING_RATE, weight_decay=0.0, fused=True)
     decay = functools.partial(
         transformers.get_linear_schedule_with_warmup,
@@ -91,21 +89,31 @@ def train_ours(task: LanguageModel, batches: Sequence[list[int]]) -> Steps:
     return Steps(losses, durations_s)
 
 
-class StepClock(transformers.TrainerCallback):
-    """Times each step of a Trainer, without its data loading and logging."""
+def make_step_clock() -> Any:
+    import transformers
 
-    def __init__(self) -> None:
-        self.durations_s: list[float] = []
+    class StepClock(transformers.TrainerCallback):
+        """Times each step of a Trainer, without its data loading and logging."""
 
-    def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
-        self.began_s = time.perf_counter()
+        def __init__(self) -> None:
+            self.durations_s: list[float] = []
 
-    def on_step_end(self, *args: Any, **kwargs: Any) -> None:
-        self.durations_s.append(time.perf_counter() - self.began_s)
+        def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
+            self.began_s = time.perf_counter()
+
+        def on_step_end(self, *args: Any, **kwargs: Any) -> None:
+            self.durations_s.append(time.perf_counter() - self.began_s)
+
+    return StepClock()
 
 
 def train_trl(task: LanguageModel, batches: Sequence[list[int]], **options: Any) -> Steps:
-    clock = StepClock()
+    import datasets
+    import peft
+    import transformers
+    import trl
+
+    clock = make_step_clock()
     rows = [task.examples.train[index] for indices in batches for index in indices]
     trainer = trl.SFTTrainer(
         transformers.AutoModelForCausalLM.from_pretrained(task.spec.model, dtype=torch.float32),
