@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 import time
+import warnings
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -140,6 +141,11 @@ def test_a_stream_equals_the_whole_response(chat):
     assert texts == [choice.message.content for choice in whole.choices]
     assert texts[0] != texts[1]
     assert (last.choices, last.usage.total_tokens) == ([], whole.usage.total_tokens)
+
+
+def test_consecutive_seeds_share_no_choice(chat):
+    responses = [chat(seed=seed, n=2, max_tokens=20) for seed in (1, 2)]
+    assert len({choice.message.content for each in responses for choice in each.choices}) == 4
 
 
 @pytest.mark.filterwarnings("ignore:deprecated")
@@ -406,3 +412,13 @@ def test_settings_that_the_engine_lacks_still_apply_to_predictions(folder):
     banned = [token for token in range(len(model.tokenizer)) if token not in allowed]
     model.module.generation_config.suppress_tokens = banned
     assert replace(model).predict(inputs)["output"].tolist() == ["AAAA"]  # A copy reads it anew.
+
+
+def test_an_adapter_folder_opens_without_deprecation_warnings(folder, tmp_path, recwarn):
+    peft = pytest.importorskip("peft")
+    base = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM")).save_pretrained(tmp_path)
+    recwarn.clear()
+    warnings.simplefilter("always")
+    open_model(tmp_path, device="cpu")
+    assert FutureWarning not in {each.category for each in recwarn}

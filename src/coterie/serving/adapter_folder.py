@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +36,11 @@ def load_adapter_folder(folder: Path) -> nn.Module:
     options = {} if all("lora_" in name for name in stored) else {"dtype": torch.float32}
     base = load_folder(base_folder(folder), **options)
     try:
-        module: nn.Module = peft.PeftModel.from_pretrained(base, str(folder), torch_device="cpu")
+        # PEFT calls functions of transformers that are deprecated, which users cannot change.
+        with warnings.catch_warnings(action="ignore", category=FutureWarning):
+            module: nn.Module = peft.PeftModel.from_pretrained(
+                base, str(folder), torch_device="cpu"
+            )
     except (ValueError, RuntimeError, TypeError, KeyError) as error:
         raise _mismatch(folder, f"{quoted(error):.300}") from error
     # PEFT only warns about weights that it could not place, and then acts as the base model.

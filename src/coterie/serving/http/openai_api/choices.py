@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 MIN_REFUSED_BYTES = 1 << 16  # A shorter prompt is quick to tokenize.
 DEFAULT_COMPLETION_TOKENS = 16  # as in OpenAI's API
+# With a small stride, requests with consecutive seeds would get some of the same choices.
+SEED_STRIDE = 0x9E3779B97F4A7C15
 
 
 def make_choices(
@@ -36,7 +38,7 @@ def make_choices(
         Choice(
             replace(
                 request,
-                sampling=model.sampling(**fields, seed=(seed + number) % (1 << 63)),
+                sampling=model.sampling(**fields, seed=(seed + number * SEED_STRIDE) % (1 << 63)),
                 stop=(*request.stop, *parameters.stop),
                 ignore_eos=parameters.ignore_eos,
             ),
