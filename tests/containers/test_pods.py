@@ -65,8 +65,11 @@ def test_training_outlives_its_pods_and_is_served(cluster, strategy):
     wait_for_work(folder, "agent preempted", "ann")
     assert "SIGTERM" in events(folder, "agent", member="bob", state="lost")[-1]["reason"]
     assert exit_code(bob) == 143
+    killed_s = time.time()
     cluster.kill("ann")
     cluster.start("Deployment", "digits-agent", "ann")
+    # The killed agent's last round is logged just before the run restarts from its checkpoint.
+    wait_for(lambda: events(folder, "run", killed_s))
     wait_for_work(folder, "only agent killed and restarted", "ann")
 
     run("podman", "kill", "--signal", "TERM", second)
@@ -79,7 +82,7 @@ def test_training_outlives_its_pods_and_is_served(cluster, strategy):
     assert exit_code(last) == 0
     again = cluster.start("Job", "digits-coordinator", "again")
     assert exit_code(again) == 0
-    assert "is done" in logs(again)
+    assert "has already finished" in logs(again)
     print(coterie("audit", folder).splitlines()[-1])
 
     cluster.apply(JOB, "--serve")
