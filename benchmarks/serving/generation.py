@@ -7,7 +7,8 @@ Coterie keeps the checkpoint's 16-bit weights and computes in float32. It is the
 `generate` in float32, whose tokens it must reproduce, and with `generate` in bfloat16, which reads
 the same number of bytes. With eight clients, the baselines are `generate_batch` and eight calls of
 `generate`. llama.cpp's own benchmark runs the same numbers of tokens on a GGUF file from
-`convert_hf_to_gguf.py --outtype f16`, without sampling or decoding them.
+`convert_hf_to_gguf.py --outtype f16`, without sampling or decoding them. Use a build that was
+compiled for this CPU, because a generic one can be many times slower.
 """
 
 from __future__ import annotations
@@ -160,6 +161,8 @@ def main() -> None:
         help="measure CPU time, for a busy machine and one thread",
     )
     args = parser.parse_args()
+    if args.gguf and args.clock is time.process_time:
+        parser.error("llama.cpp measures wall-clock time. Remove --cpu-time or --gguf.")
     if args.quick:
         args.models, args.tokens, args.repeats = args.models[:1], 48, 2
     results = Results(args, [])
