@@ -73,6 +73,13 @@ def test_files_and_requests_give_the_same_predictions(folder):
         np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
+def test_predict_warns_that_training_again_has_made_a_newer_run(folder, tmp_path):
+    for name in ("people", "people-2", "people-10"):
+        shutil.copytree(folder / "runs" / "people", tmp_path / name)
+    assert "people-10 is newer" in coterie(f"predict people --runs {tmp_path}").stderr
+    assert not coterie(f"predict {tmp_path / 'people'} --runs {tmp_path}").stderr
+
+
 def test_responses_name_the_class_and_warn_about_unknown_categories(folder):
     def post(path, **body):
         return answer_of(ServingApp(open_model("people")), "POST", path, body).json

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coterie.cli.output import complete_run
+from coterie.runs.event_log import WARNING_PREFIX
+from coterie.runs.find_run import newer_run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -70,6 +73,12 @@ class ModelOptions:
         """Load the trained model together with its preprocessing."""
         from coterie.serving.open import open_model
 
+        if newer := newer_run(source, runs):
+            print(
+                f"{WARNING_PREFIX}This is the run {source}, but {newer} is newer. Name {newer} to "
+                f"use it, or {runs / source} to avoid this warning.",
+                file=sys.stderr,
+            )
         return open_model(
             source,
             self.step,

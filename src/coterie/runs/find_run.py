@@ -39,6 +39,15 @@ def is_run(run: str, runs: Path) -> bool:
     return bool(_folders_of(run, runs))
 
 
+def newer_run(name: str, runs: Path) -> str:
+    """Return the newest run with weights that was numbered because this name was taken, or ""."""
+    if Path(name).name != name or _folders_of(name, runs) != [runs / name]:  # A path is exact.
+        return ""
+    numbered = re.compile(re.escape(name) + r"-(\d+)")
+    matches = (numbered.fullmatch(latest.parent.name) for latest in runs.glob("*/latest"))
+    return max((m[0] for m in matches if m), key=lambda each: (len(each), each), default="")
+
+
 def _folders_of(run: str, runs: Path) -> list[Path]:
     return [folder for folder in (Path(run), runs / run) if (folder / EVENTS_FILE).is_file()]
 
