@@ -190,7 +190,7 @@ def test_a_port_that_is_taken_is_named(desk: Any) -> None:
 @pytest.fixture(scope="module")
 def run(shared_desk: Any) -> Path:
     keys = {"agents": 1, "until": {"steps": 100}, "checkpoint_every_s": 0.2, "name": "whole"}
-    assert shared_desk.train(shared_desk.job("whole", **keys)).code == 0
+    assert shared_desk.train(shared_desk.job("whole", strategy=None, **keys)).code == 0
     return Path(shared_desk.runs / "whole")
 
 

@@ -12,7 +12,7 @@ from tests.support.federations import samples, small_task
         (3, {"federation": {"guests": 2}}, "remove them"),
         (3, {"scor_every": 2}, "Did you mean 'score_every'"),
         (0, {}, "guests"),
-        ({"a": []}, {}, "of a` dataset is empty"),
+        ({"a": []}, {}, r"`guests\['a'\]` dataset is empty"),
     ],
 )
 def test_bad_arguments_leave_no_folder(tmp_path, guests, options, text):
