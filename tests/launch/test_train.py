@@ -17,7 +17,7 @@ from coterie.config.job import CallableRef, load_job
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import RunResult
-from coterie.launch.train import train
+from coterie.launch.train import reference_to, train
 from coterie.runs.event_log import read
 from coterie.tasks import Autoencoder
 from coterie.tasks.multitask import MultiTask
@@ -253,3 +253,18 @@ def test_only_some_kinds_of_task_can_be_trained_separately(tmp_path: Path) -> No
     tasks = [Autoencoder(name, nn.Linear(3, 3), PAIRS, PAIRS) for name in "ab"]
     with pytest.raises(JobError, match=refusal("separate/kind")):
         train(tasks, SGD, 8, {"steps": 3}, runs=tmp_path)
+
+
+def test_one_agent_trains_a_class_that_its_module_does_not_name(tmp_path):
+    model = functools.partial(type("Made", (nn.Linear,), {}), in_features=3, out_features=2)
+    assert reference_to(model) == {"call": "this.process:Made"}
+    assert run(tmp_path, task(model)).summary["steps"] == 3
+
+
+def test_a_decorated_function_is_not_replaced_by_the_original_on_other_agents():
+    @functools.wraps(accuracy)
+    def error_rate(predictions, targets):
+        return 1 - accuracy(predictions, targets)
+
+    assert reference_to(error_rate) == {"call": "this.process:accuracy"}
+    assert reference_to(torch.no_grad()(accuracy))["call"] == f"{__name__}:accuracy"

@@ -51,7 +51,7 @@ def missing_name_text(call: str, name: str, known: list[str]) -> str:
     >>> missing_name_text("m:nett", "nett", ["net", "data"])
     "Cannot load m:nett: there is no 'nett'. Did you mean net?"
     """
-    similar = difflib.get_close_matches(name, known, n=3)
+    similar = difflib.get_close_matches(name, set(known), n=3)
     hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check its spelling."
     return f"Cannot load {call}: there is no {name!r}. {hint}"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import operator
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -375,8 +376,23 @@ def reference_to(target: Any) -> dict[str, Any]:
     name, module = getattr(target, "__qualname__", None), getattr(target, "__module__", None)
     if isinstance(target, nn.Module) or name is None or module is None or "<" in name:
         return {"call": f"{THIS_PROCESS}:{type(target).__name__}"}
-    if module == "__main__" and not _has_main_file():
+    if (module == "__main__" and not _has_main_file()) or _is_misnamed(target, module, name):
         return {"call": f"{THIS_PROCESS}:{name}"}
     if module == "__main__":
         module = inspect.getmodulename(sys.argv[0]) or module
     return {"call": f"{module}:{name}", "with": kwargs}
+
+
+def _is_misnamed(target: Any, module: str, name: str) -> bool:
+    """Return whether importing an object by its own name would fail or drop its decorator."""
+    if module not in sys.modules:
+        return False
+    try:
+        named = operator.attrgetter(name)(sys.modules[module])
+    except AttributeError:
+        return True
+    if named is target or not inspect.isfunction(target):
+        return False
+    # PyTorch's decorators, such as `compile` and `no_grad`, leave the function's value the same.
+    is_from_torch = target.__globals__.get("__name__", "").startswith("torch.")
+    return not is_from_torch and inspect.unwrap(target) is inspect.unwrap(named)
