@@ -33,9 +33,10 @@ test-simulations: $(READY)
 test-processes: $(READY)
 	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
 
-# Failures of real processes under the strategies that `make test-simulations` covers in virtual time.
-test-long: $(READY)
+# Examples and failures with real processes, of features that quicker tests also cover.
+test-long: libraries
 	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --durations=5
+	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
 
 test-all:
 	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \
@@ -53,12 +54,12 @@ endef
 LIBRARIES ?= .venv-libraries
 INSTALL_LIBRARIES := $(LIBRARIES)/bin/python -m pip install --quiet --no-build-isolation \
 	-c constraints.txt -c constraints-libraries.txt
-test-libraries test-trackers: export KERAS_BACKEND := torch
-test-libraries test-trackers: export HF_HUB_OFFLINE := 1
+test-libraries test-long test-trackers: export KERAS_BACKEND := torch
+test-libraries test-long test-trackers: export HF_HUB_OFFLINE := 1
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n $(WORKERS) --dist worksteal \
-		--ignore tests/libraries/test_trackers.py --durations=5
+		-m "not long" --ignore tests/libraries/test_trackers.py --durations=5
 test-trackers: libraries
 	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
 	$(LIBRARIES)/bin/python -m pytest tests/libraries/test_trackers.py -q -rs

@@ -19,6 +19,7 @@ def train(desk, *arguments):
     return finished.answer
 
 
+@pytest.mark.long
 def test_tables_travel_between_agents(desk):
     cliff = {"kind": "reinforcement", "environment": "CliffWalking-v1", "algorithm": "q-learning"}
     task = {"kind": "separate", "tasks": {"ann": cliff, "bob": cliff}}

@@ -82,6 +82,7 @@ def test_hosts_behind_firewalls_join_before_and_while_a_run_goes_on(desk: Any) -
         run.end()
 
 
+@pytest.mark.long
 def test_members_keep_working_when_server_and_coordinator_are_replaced(
     desk: Any,
 ) -> None:

@@ -22,6 +22,7 @@ TASKS = {
     "14_transforms": "torch",
     "15_sklearn": "sklearn",
 }
+TASKS_IN_CI = {"10_transformers", "13_lightning"}
 LOOPS = {"11_lora": "peft", "16_streams": "datasets"}
 
 # A Keras model in a loop of one's own, where callbacks have the model.
@@ -102,7 +103,10 @@ def output(process: subprocess.Popen[str]) -> str:
     return out
 
 
-@pytest.mark.parametrize("name", TASKS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=() if name in TASKS_IN_CI else pytest.mark.long) for name in TASKS],
+)
 def test_a_task_runs_on_two_agents(desk: Any, name: str) -> None:
     pytest.importorskip(TASKS[name], reason=f"needs {TASKS[name]}")
     words = ("--agents", 2, "--epochs", 1)
@@ -111,6 +115,7 @@ def test_a_task_runs_on_two_agents(desk: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", LOOPS)
+@pytest.mark.long
 def test_a_loop_runs_alone(desk: Any, name: str) -> None:
     pytest.importorskip(LOOPS[name], reason=f"needs {LOOPS[name]}")
     assert "epoch 0" in output(desk.python(EXAMPLES / f"{name}.py", "--epochs", 1))
@@ -135,6 +140,7 @@ def test_a_loop_with_keras_and_its_callbacks(desk: Any) -> None:
     assert (desk.folder / "best.weights.h5").exists()
 
 
+@pytest.mark.long
 def test_half_precision_and_a_compiled_model_in_company(desk: Any) -> None:
     (desk.folder / "small.py").write_text(COMPILED)
     words = (
