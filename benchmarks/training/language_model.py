@@ -7,7 +7,9 @@ the same optimizer, all in float32. SFTTrainer keeps its other defaults, which i
 checkpointing, and is also run without that. The first step is not timed.
 
 The part `hosts` trains for one epoch with the strategy `auto` on hosts with speeds of 4 : 2 : 1,
-and on the fastest host alone. It is timed from the first plan until the last sample is committed.
+and on the fastest host alone. The ratio compares their training steps, including synchronisation.
+The whole run also includes loading, measuring, evaluating and saving. Emulated hosts slow each
+other down, so the speed at which the fastest host computed beside the others is reported too.
 
 Tokens are those of the examples, without padding.
 """
@@ -37,6 +39,7 @@ MODELS = {size: f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "3
 GSM8K = "https://github.com/openai/grade-school-math/raw/master/grade_school_math/data/train.jsonl"
 RANK, LEARNING_RATE, NUM_VALIDATION = 8, 2e-4, 8
 TIMEOUT_S = 3600.0
+FASTEST = "agent-0"
 
 
 @dataclass(frozen=True)
@@ -165,6 +168,14 @@ def measure_machine(size: str, args: argparse.Namespace) -> Iterator[Row]:
             yield {**row, "largest loss difference": difference}
 
 
+def computed_per_s(task: LanguageModel, events: Sequence[Row]) -> float:
+    """Return the tokens per second of the fastest agent in a group, without its waiting time."""
+    commits, work = select(events, kind="committed"), select(events, kind="work", member=FASTEST)
+    spans = [span for commit in commits for span in commit["leases"].get(FASTEST, ())]
+    indices = SampleOrder(task.num_train, seed=0).indices(0, spans)
+    return count_tokens(task, indices) / sum(report["compute_s"] for report in work)
+
+
 def train_on_hosts(task: LanguageModel, args: argparse.Namespace, num_hosts: int) -> Row:
     job = {
         "task": task.spec.model_dump(mode="json"),
@@ -175,15 +186,16 @@ def train_on_hosts(task: LanguageModel, args: argparse.Namespace, num_hosts: int
         **({"strategy": args.strategy} if num_hosts > 1 else {}),
     }
     events, _ = run_job(Cell("", 0, args.mbit, TIMEOUT_S), job, num_hosts)
-    plans, commits, scores = (
-        select(events, kind=kind) for kind in ("decision", "committed", "scores")
-    )
-    if not scores:
+    plans, scores = select(events, kind="decision"), select(events, kind="scores")
+    if not select(events, kind="stopped", ok=True):
         raise RuntimeError(f"The run did not finish within {TIMEOUT_S:g} s.")
-    training_s = commits[-1]["time_s"] - plans[0]["time_s"]
+    # The last `committed` event is no use here, because a group logs it after its final save.
+    training_s = scores[-1]["time_s"] - plans[0]["time_s"] - sum(s["seconds"] for s in scores)
     chosen = plans[-1]["chosen"]
     return {
         "per_s": count_tokens(task, range(task.num_train)) / training_s,
+        "whole_s": events[-1]["time_s"] - events[0]["time_s"],
+        "fastest_per_s": computed_per_s(task, events) if num_hosts > 1 else None,
         "loss": scores[-1]["metrics"]["test_loss"],
         "plan": f"{chosen['strategy']}, shares {[*chosen['shares'].values()]}",
     }
@@ -202,6 +214,8 @@ def measure_hosts(size: str, args: argparse.Namespace) -> Iterator[Row]:
                 "fastest alone": runs[1]["per_s"],
                 "three hosts": runs[3]["per_s"],
                 "ratio": runs[3]["per_s"] / runs[1]["per_s"],
+                "fastest beside the others": runs[3]["fastest_per_s"],
+                "ratio of whole runs": runs[1]["whole_s"] / runs[3]["whole_s"],
                 "loss alone": runs[1]["loss"],
                 "loss on three": runs[3]["loss"],
                 "plan": runs[3]["plan"],
