@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import importlib
 from collections.abc import Callable
 from pathlib import Path
@@ -46,6 +47,18 @@ class Rescaled(nn.Module):
         return outputs.reshape(-1, 1) * self.std + self.mean
 
 
+class EncodedTableTask(Supervised):
+    """Supervised learning on the encoded rows of a table."""
+
+    @functools.cached_property
+    def examples_digest(self) -> str:
+        """A digest of the training rows, by which agents detect that their files differ."""
+        total = hashlib.sha256()
+        for tensor in getattr(self.train, "tensors", ()):
+            total.update(tensor.contiguous().numpy())
+        return total.hexdigest()
+
+
 def build_model(spec: TableSpec, root: str) -> nn.Module:
     """Create the model of a table task."""
     sizes = sum(column.num_features for column in spec.columns), len(spec.classes or [0])
@@ -63,7 +76,7 @@ def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> 
     # Importing it in the first evaluation would stall every agent, and distort the measured speed.
     importlib.import_module("sklearn.metrics")
     mse = functools.partial(_standardised_mse, std=spec.label_std)
-    return Supervised(
+    return EncodedTableTask(
         name,
         functools.partial(build_model, spec, root),
         train,
