@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from coterie.config.task_specs import TEST_LOSS
+from coterie.runs.best_weights import read_score
 from coterie.runs.event_text import (
     Event,
     describe_best,
@@ -66,7 +68,14 @@ def _guest_texts(summary: Event) -> list[str]:
 
 
 def _best_text(best: Event) -> str:
-    return f"{describe_best(best)} ({Path(text_of(best, 'path')).name})"
+    """Describe the best weights. A loss says little, so their other metrics follow it."""
+    path = Path(text_of(best, "path"))
+    text = f"{describe_best(best)} ({path.name})"
+    score = read_score(path) if text_of(best, "metric") == TEST_LOSS else None
+    if score is None or score.value != number_of(best, "value"):  # A resume may have replaced them.
+        return text
+    others = [f"{k} {format_number(v)}" for k, v in score.metrics.items() if k != TEST_LOSS]
+    return f"{text}, with {', '.join(others)}" if others else text
 
 
 def load_lines(summary: Event) -> list[str]:
