@@ -15,11 +15,14 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.config.table_spec import TableSpec
 from coterie.errors import JobError
+from coterie.monitor.summary_table import summary_rows
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict
 from coterie.serving.input_forms import read_files
 from coterie.serving.open import open_model
+from coterie.tasks.columns import row_order_checksum
+from coterie.tasks.kinds import from_spec
 from tests.support.asgi import answer_of
 from tests.support.http_server import serving
 from tests.support.served_run import make_run
@@ -182,6 +185,7 @@ def test_init_writes_a_job_that_finds_its_table(folder):
         ("train people.csv --label incom", "no column incom"),
         ("train people.csv --label income --resume", "from its job file"),
         ("train people.csv --label job --objective regression", "'clerk' in line 2"),
+        ("train people.xlsx", "as CSV or Parquet"),
         ("train people.yaml --label income", "only to tables"),
         ("init people.csv --label income", "already exists"),
         ("init --task people.csv", "--label"),
@@ -207,3 +211,32 @@ def test_text_cells_reach_a_transform_and_numbers_stay_tensors(tmp_path, monkeyp
     path.write_text("job,age\n1,3\n1,x\n")
     with pytest.raises(JobError, match="'x' in line 3, column age"):
         read_files([path], model)
+
+
+def test_a_number_that_is_clipped_gets_a_warning(folder):
+    Path("old.csv").write_text("age,job\n500,clerk\n")
+    assert "age has 500 in line 2" in coterie("predict people old.csv").stderr
+    app, body = ServingApp(open_model("people")), {"instances": [[30, "clerk"], [500, "clerk"]]}
+    response = answer_of(app, "POST", "/v1/models/people:predict", body).json
+    assert "age has 500 in record 2" in response["warnings"][0]
+
+
+def test_agents_can_tell_that_their_copies_of_a_table_differ(folder, tmp_path):
+    def checksum(lines, end="\n"):
+        (tmp_path / "people.csv").write_text(end.join(lines))
+        return row_order_checksum(from_spec("x", load_job("people.yaml").task, str(tmp_path)))
+
+    header, *rows = Path("people.csv").read_text().splitlines()
+    assert checksum([header, *rows]) == checksum([header, *rows], "\r\n")
+    assert checksum([header, *rows]) != checksum([header, *sorted(rows)])
+
+
+def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder):
+    events = map(json.loads, Path("runs/people/events.jsonl").read_text().splitlines())
+    [summary] = (event for event in events if event["kind"] == "summary")
+    assert "with accuracy 1, balanced_accuracy 1" in dict(summary_rows(summary))["best"]
+
+
+def test_all_columns_are_offered_as_the_label(folder):
+    Path("wide.csv").write_text("a,b,c,d,e,f,g\n1,2,3,4,5,6,7\n")
+    assert "a, b, c, d, e, f, g." in coterie("train wide.csv", 2).stderr

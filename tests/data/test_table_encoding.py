@@ -3,7 +3,13 @@ import pytest
 
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import parse_csv
-from coterie.data.table_encoding import choose_held_out, encode_labelled, record_cells
+from coterie.data.table_encoding import (
+    choose_held_out,
+    encode_labelled,
+    read_columns,
+    record_cells,
+    unfamiliar_values,
+)
 from coterie.data.table_fitting import fit_table
 from coterie.errors import JobError
 
@@ -102,7 +108,7 @@ def test_the_objective_can_be_chosen():
     [
         ([*range(5, 29), "#DIV/0!"], [0, 1, 0, 1, 1] * 5, "'#DIV/0!' in line 26"),
         ([1, 2] * 5, ["a"] * 10, "only the value 'a'"),
-        ([1, 2] * 15, [f"${n}" for n in range(30)], "too many for classes"),
+        ([1, 2] * 15, [f"n{n}" for n in range(30)], "too many for classes"),
         ([1, 2, 4], [0, 1, 0], "too few"),
         ([1] * 10, [0, 1] * 5, "no usable input column"),
     ],
@@ -115,3 +121,34 @@ def test_tables_that_cannot_be_learned_are_refused(x, y, error):
 def test_records_for_a_transform_get_decimal_points():
     cells, _ = record_cells(table(size=["1,5", ""], y=["a,b", "007"]))
     assert cells.tolist() == [["1.5", "a,b"], ["", "007"]]
+
+
+def test_an_outlier_does_not_flatten_the_other_values_of_a_small_table():
+    cells = table(x=[*range(20, 80), 99999, 99999, -9999, -9999], y=[0, 1] * 32)
+    spec = TableSpec(train="", **fit_table(cells, "y").keys)
+    assert np.ptp(encode_labelled(cells, spec, "")[0][:60], axis=0).max() == 1
+
+
+@pytest.mark.parametrize("form", ["${},000", "{}.5%", "{} kg", "-€ {},50"])
+def test_numbers_with_a_unit_are_not_silently_taken_for_names(form):
+    amounts = [form.format(n) for n in range(10, 40)] * 4
+    cells = table(x=[1, 2] * 60, y=amounts)
+    with pytest.raises(JobError, match=r"unit.*--objective classification"):
+        fit_table(cells, "y")
+    assert len(fit_table(cells, "y", is_classification=True).keys["classes"]) == 30
+    assert "without the unit" in fit_table(table(x=amounts, y=[0, 1] * 60), "y").notes[0]
+
+
+@pytest.mark.parametrize("codes", [["AA", "Aa", "aa"], ["11_2", "1_12", "2_1"]])
+def test_codes_that_only_look_alike_stay_apart(codes):
+    keys = fit_table(table(x=codes * 10, y=codes * 10), "y").keys
+    assert keys["classes"] == keys["columns"][0]["categories"] == codes
+
+
+def test_a_column_is_named_with_the_line_of_a_number_far_outside_its_bins():
+    def notes(*ages):
+        cells = table(age=ages, job=["clerk"] * len(ages), y=["no"] * len(ages))
+        return unfamiliar_values(cells, read_columns(cells, SPEC.columns)[0], SPEC.columns)
+
+    assert notes(-1, "?", 62) == []
+    assert "age has 900 in line 3, but its bins range from 0 to 60" in notes(5, 900)[0]

@@ -17,6 +17,7 @@ from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".parquet")
+UNSUPPORTED_SUFFIXES = (".xlsx", ".xls", ".ods", ".gz")  # These are never job files.
 
 
 class Objective(StrEnum):
@@ -55,7 +56,7 @@ class DataOptions:
         """Check whether a path names data. Raise JobError for an option that does not apply."""
         is_yaml = path.suffix.lower() in (".yaml", ".yml")
         # A job file may have any name, so a .txt file is a table only if a label is named.
-        has_table_name = path.suffix.lower() in TABLE_SUFFIXES
+        has_table_name = path.suffix.lower() in (*TABLE_SUFFIXES, *UNSUPPORTED_SUFFIXES)
         is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
         for name in () if is_table else ("label", "ignore", "objective"):
             if getattr(self, name):

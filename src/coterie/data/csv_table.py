@@ -378,9 +378,13 @@ def _missing_columns(missing: Sequence[str], names: Sequence[str]) -> JobError:
         return JobError(
             f"The table has no header. Add a first row that names the columns {listed}."
         )
+    return JobError(f"There is no column {listed} among {list_columns(names)}. Add or rename it.")
+
+
+def list_columns(names: Sequence[str]) -> str:
+    """Join the names of columns for a message. Only a wide table's list is cut short."""
     shown = ", ".join(f"{name:.40}" for name in names[:MAX_LISTED_COLUMNS])
-    shown += ", ..." if len(names) > MAX_LISTED_COLUMNS else ""
-    return JobError(f"There is no column {listed} among {shown}. Add or rename it.")
+    return shown + (", ..." if len(names) > MAX_LISTED_COLUMNS else "")
 
 
 def parse_csv(

@@ -23,11 +23,10 @@ from coterie.data.images import IMAGES, list_images
 from coterie.data.json_samples import JsonSamples, parse_json
 from coterie.data.records import JSON_SUFFIXES, PARQUET, json_cells, read_records
 from coterie.data.table_encoding import (
-    READ_AS_NONE,
     known_values,
     read_columns,
     record_cells,
-    unknown_categories,
+    unfamiliar_values,
 )
 from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
@@ -101,9 +100,7 @@ class FileReader:
             )
         table = read_records(path, self.columns, known_values(self.encoding), by_position=True)
         samples, notes = self._from_records(table)
-        unknown = unknown_categories(table, self.encoding)
-        notes += [f"{text} {READ_AS_NONE}" for text in unknown]
-        warn(path, [*table.notes, *notes])
+        warn(path, [*table.notes, *notes, *unfamiliar_values(table, samples, self.encoding)])
         return samples
 
     def _from_records(self, table: CsvTable) -> tuple[Samples, list[str]]:

@@ -29,7 +29,7 @@ MISSING, UNKNOWN = -1, -2  # in place of the index of a category
 # These mark missing inputs, but as labels they are more often classes.
 CLASS_WORDS = ("none", "-")
 RECORD_INPUT = "cells"
-READ_AS_NONE = "The model reads other values as none of these."
+RANGE_MARGIN = 0.1  # New data often exceeds the range of the bins by less than this fraction of it.
 
 
 def spelling(name: str) -> str:
@@ -39,7 +39,8 @@ def spelling(name: str) -> str:
     ('new york', '7.0')
     """
     with suppress(ValueError):
-        if abs(number := float(name.replace(",", "."))) < 2**53:  # Longer codes would collide.
+        # Longer codes would collide, and so would 1_12 and 11_2, which Python reads as 112.
+        if "_" not in name and abs(number := float(name.replace(",", "."))) < 2**53:
             return repr(number)
     return unicodedata.normalize("NFKC", " ".join(name.split()).casefold())
 
@@ -143,6 +144,21 @@ def unknown_categories(table: CsvTable, columns: Iterable[ColumnSpec]) -> list[s
         if len(rows := np.flatnonzero(category_indices(cells, categories) == UNKNOWN)):
             found.append(_not_listed(table, column.name, rows, "categories", categories))
     return found
+
+
+def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+    """Warn about the categories of `table` and the numbers of `raw` that the encoding loses."""
+    unknown = unknown_categories(table, columns)
+    notes = [f"{text} The model reads other values as none of these." for text in unknown]
+    for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
+        values_S, margin = raw[name], RANGE_MARGIN * (high - low)
+        if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
+            notes.append(
+                f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
+                f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
+                f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
+            )
+    return notes
 
 
 def _not_listed(

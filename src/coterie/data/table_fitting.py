@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.csv_table import CsvTable, is_number
+from coterie.data.csv_table import CsvTable, is_number, list_columns
 from coterie.data.table_encoding import (
     UNKNOWN,
     category_indices,
@@ -35,7 +35,9 @@ MAX_COLUMNS = 4000
 MAX_CLASSES, MAX_NUMERIC_CLASSES = 1000, 20
 MAX_CATEGORY_CHARS = 100
 MAX_WRONG_SHARE = 0.1  # Up to this share of words among numbers are taken for mistakes.
+OUTLIER_IQRS = 3  # An outlier lies this many interquartile ranges beyond the nearer quartile.
 CONSTANT = "they are constant or empty"
+_AMOUNT = re.compile(r"-?([$€£¥₹])?\s?-?\d[\d.,\s]*([%$€£¥₹°]|\s[^\W\d]{1,6})?")
 _ID_NAME = re.compile(r"(?i:(.*[\W_])?(id|index)|__index_level_\d+__|unnamed: 0)|.*[a-z](Id|ID)")
 
 
@@ -87,6 +89,15 @@ def _is_numeric(table: CsvTable, name: str, is_label: bool, notes: list[str]) ->
     values = [cell for cell in counts if not is_absent(cell)]
     words = [cell for cell in values if not is_number(cell)]
     num_cells, num_words = (sum(counts[cell] for cell in each) for each in (values, words))
+    if len(words) > MAX_NUMERIC_CLASSES and all(map(_has_unit, words)):
+        problem = f"The column {name} has numbers with a unit, such as {words[0].strip()!r:.40}."
+        if is_label:
+            raise JobError(
+                f"{problem} Save them without the unit, or pass --objective classification if "
+                "they are classes."
+            )
+        notes.append(f"{problem} They are read as text, unless you save them without the unit.")
+        return False
     if not words or 2 * num_words >= num_cells:
         return bool(values) and not words
     line = table.line_numbers[table.column(name).index(words[0])]
@@ -99,6 +110,16 @@ def _is_numeric(table: CsvTable, name: str, is_label: bool, notes: list[str]) ->
         )
     notes.append(f"The column {name} is read as text, because it has values such as {found}.")
     return False
+
+
+def _has_unit(cell: str) -> bool:
+    """Check whether a cell is a number with a currency or another unit.
+
+    >>> [_has_unit(cell) for cell in ("$1,200", "3.5 kg", "31.12.2020", "12B")]
+    [True, True, False, False]
+    """
+    match = _AMOUNT.fullmatch(cell.strip())
+    return bool(match and (match[1] or match[2]))
 
 
 def _are_classes(values_S: NDArray[Any]) -> bool:
@@ -115,10 +136,13 @@ def _main_spellings(cells: Iterable[str], name: str, notes: list[str]) -> dict[s
     found = {
         cell: main.setdefault(spelling(cell), cell.strip()) for cell, _ in counts.most_common()
     }
+    if len(main) == 1:  # The spelling is all that differs, as in the genotypes AA, Aa and aa.
+        return {cell: cell.strip() for cell in counts}
     if merged := [cell for cell, other in found.items() if cell.strip() != other]:
         notes.append(
             f"Values of {name} that differ only in case or format count as one, such as "
-            f"{merged[0].strip()!r:.40} and {found[merged[0]]!r:.40}."
+            f"{merged[0].strip()!r:.40} and {found[merged[0]]!r:.40}. To keep them apart, "
+            "list both in the job file."
         )
     return found
 
@@ -180,7 +204,7 @@ def _fit_columns(
             left_out.setdefault(fitted, []).append(name)
         else:
             columns.append({"name": name, **fitted})
-    reasons = [f"Columns left out because {r}: {join_some(n, ', ')}." for r, n in left_out.items()]
+    reasons = [f"Columns left out because {r}: {list_columns(n)}." for r, n in left_out.items()]
     if not columns:
         raise JobError(" ".join(["The table has no usable input column. Add one.", *reasons]))
     notes += reasons
@@ -209,9 +233,23 @@ def _fit_bins(values_S: NDArray[Any], budget: int) -> dict[str, Any] | str:
     weights_V = np.sqrt(counts_V).cumsum()
     places = np.searchsorted(weights_V, np.linspace(0, weights_V[-1], num_bins + 1)[1:-1])
     edges = values_V[np.unique([0, *places, len(values_V) - 1])]
+    if len(edges) + 2 <= budget:
+        edges = _separate_outliers(edges, values_V)
     scale = float(np.diff(edges).min())
     bins = [_rounded(edge, scale) for edge in edges]
     return {"bins": bins, "fill": _rounded(np.median(present_S), scale)}
+
+
+def _separate_outliers(edges: NDArray[Any], values_V: NDArray[Any]) -> NDArray[Any]:
+    """Give outliers their own bins, since the other values of their bin would look all alike.
+
+    >>> _separate_outliers(np.array([1, 999]), np.array([1, 2, 3, 4, 5, 999])).tolist()
+    [1, 5, 999]
+    """
+    low, high = np.quantile(values_V, [0.25, 0.75])
+    reach = OUTLIER_IQRS * (high - low)
+    usual = values_V[(values_V >= low - reach) & (values_V <= high + reach)]
+    return np.union1d(edges, usual[[0, -1]])
 
 
 def _fit_categories(

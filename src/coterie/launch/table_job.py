@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.installed import require_package
-from coterie.data.csv_table import find_columns
+from coterie.data.csv_table import find_columns, list_columns
 from coterie.data.records import read_all_columns
 from coterie.data.sample_files import reading
 from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
@@ -27,7 +27,7 @@ def table_job(
 
     def choose(names: Sequence[str]) -> list[str]:
         if not label:
-            found = f"Its columns are {join_some(names, ', ')}." if names else "It has no header."
+            found = f"Its columns are {list_columns(names)}." if names else "It has no header."
             raise JobError(f"Name the column to predict with --label. {found}")
         label_place, *others = find_columns(names, [label, *ignored])
         if label_place in others:
@@ -69,5 +69,5 @@ def _describe(fitted: FittedTable) -> list[str]:
     ]
     for key, title in (("bins", "Numeric"), ("categories", "Categorical")):
         if names := [column["name"] for column in keys["columns"] if key in column]:
-            lines.append(f"{title} columns ({len(names)}): {join_some(names, ', ')}.")
+            lines.append(f"{title} columns ({len(names)}): {list_columns(names)}.")
     return lines

@@ -46,7 +46,7 @@ from coterie.serving.http.routes import (
     unknown_path,
 )
 from coterie.serving.http.table_responses import (
-    category_warnings,
+    input_warnings,
     table_columns,
     write_table_predictions,
 )
@@ -195,7 +195,7 @@ class ServingApp:
             outputs = await self._predict(_model_for(plan, model), inputs)
         finally:
             self._bodies.release(body)
-        response, json_bytes = protocol.write(plan, outputs, category_warnings(inputs, model))
+        response, json_bytes = protocol.write(plan, outputs, input_warnings(inputs, model))
         self.figures.add_response(time.perf_counter() - start_s)
         if json_bytes is None:
             return Response(response)

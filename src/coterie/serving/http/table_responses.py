@@ -1,4 +1,4 @@
-"""Adds class names, and warnings about unknown categories, to the responses of a table's model."""
+"""Adds class names, and warnings about unfamiliar values, to the responses of a table's model."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import orjson
 
 from coterie.config.table_spec import ColumnSpec
 from coterie.data.csv_table import CsvTable
-from coterie.data.table_encoding import READ_AS_NONE, unknown_categories
+from coterie.data.table_encoding import unfamiliar_values
 from coterie.serving.class_predictions import describe_outputs
 from coterie.serving.model import Arrays, ServedModel
 
@@ -19,15 +19,14 @@ def table_columns(model: ServedModel) -> Sequence[ColumnSpec]:
     return getattr(getattr(model, "preprocessing", None), "encoding", ())
 
 
-def category_warnings(inputs: Arrays, model: ServedModel) -> list[str]:
+def input_warnings(inputs: Arrays, model: ServedModel) -> list[str]:
     """Describe the values of a request that the model was not trained on."""
-    columns = [column for column in table_columns(model) if column.categories]
-    if not columns:
+    if not (columns := table_columns(model)):
         return []
-    rows = tuple(zip(*(map(_as_text, inputs[column.name]) for column in columns), strict=True))
-    names, numbers = tuple(column.name for column in columns), tuple(range(1, len(rows) + 1))
-    table = CsvTable(names, rows, numbers, row_word="record")
-    return [f"{text} {READ_AS_NONE}" for text in unknown_categories(table, columns)]
+    names = tuple(column.name for column in columns if column.categories)
+    rows = tuple(zip(*(map(_as_text, inputs[name]) for name in names), strict=True))
+    numbers = tuple(range(1, len(inputs[columns[0].name]) + 1))
+    return unfamiliar_values(CsvTable(names, rows, numbers, row_word="record"), inputs, columns)
 
 
 def write_table_predictions(
@@ -42,7 +41,7 @@ def write_table_predictions(
     else:
         (values,) = (output.tolist() for output in outputs.values())
     response = {"predictions" if is_by_row else "outputs": values}
-    if warnings := category_warnings(inputs, model):
+    if warnings := input_warnings(inputs, model):
         response["warnings"] = warnings
     return orjson.dumps(response)
 
