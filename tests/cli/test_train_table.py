@@ -76,10 +76,11 @@ def test_files_and_requests_give_the_same_predictions(folder):
         np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
-def test_predict_warns_that_training_again_has_made_a_newer_run(folder, tmp_path):
+def test_commands_warn_that_training_again_has_made_a_newer_run(folder, tmp_path):
     for name in ("people", "people-2", "people-10"):
         shutil.copytree(folder / "runs" / "people", tmp_path / name)
     assert "people-10 is newer" in coterie(f"predict people --runs {tmp_path}").stderr
+    assert "people-10 is newer" in coterie(f"evaluate people people.csv --runs {tmp_path}").stderr
     assert not coterie(f"predict {tmp_path / 'people'} --runs {tmp_path}").stderr
 
 
@@ -238,5 +239,5 @@ def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder)
 
 
 def test_all_columns_are_offered_as_the_label(folder):
-    Path("wide.csv").write_text("a,b,c,d,e,f,g\n1,2,3,4,5,6,7\n")
-    assert "a, b, c, d, e, f, g." in coterie("train wide.csv", 2).stderr
+    Path("wide.csv").write_text(",".join("abcdefghijklmn") + "\n" + ",".join("1" * 14))
+    assert "l, m, n." in coterie("train wide.csv", 2).stderr

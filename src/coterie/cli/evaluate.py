@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from coterie.cli.model_options import ModelOptions
+from coterie.cli.model_options import ModelOptions, warn_if_newer_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -88,6 +88,7 @@ def evaluate(
         coterie evaluate cartpole --episodes 100 --render pole.gif
     """
     with command_output(as_json) as write_output:
+        warn_if_newer_run(run, runs)
         if file is None:
             options.reject(FILE_OPTIONS, "if a labelled file is given")
             write_output(*_play_episodes(run, options, runs))

@@ -73,12 +73,7 @@ class ModelOptions:
         """Load the trained model together with its preprocessing."""
         from coterie.serving.open import open_model
 
-        if newer := newer_run(source, runs):
-            print(
-                f"{WARNING_PREFIX}This is the run {source}, but {newer} is newer. Name {newer} to "
-                f"use it, or {runs / source} to avoid this warning.",
-                file=sys.stderr,
-            )
+        warn_if_newer_run(source, runs)
         return open_model(
             source,
             self.step,
@@ -86,4 +81,14 @@ class ModelOptions:
             device=self.device or None,
             use=self.use_keys,
             runs=runs,
+        )
+
+
+def warn_if_newer_run(source: str, runs: Path) -> None:
+    """Warn if training again has made a numbered run, which the user probably means."""
+    if newer := newer_run(source, runs):
+        print(
+            f"{WARNING_PREFIX}This is the run {source}, but {newer} is newer. Name {newer} to "
+            f"use it, or {runs / source} to avoid this warning.",
+            file=sys.stderr,
         )
