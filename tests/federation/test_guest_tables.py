@@ -12,6 +12,8 @@ from coterie.federation.messages import FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.shared_values import to_bytes
+from coterie.federation.terms import describe_terms
+from coterie.runs.signature import Signature
 from coterie.serving.open import open_model
 from coterie.serving.raw_tables import federated_task
 
@@ -92,3 +94,14 @@ def test_a_guest_trains_and_keeps_a_model_that_reads_records(owner, own_data, tm
     assert any(sent[0].payload)
     model = open_model(tmp_path / "run", "latest")
     assert (model.columns, model.class_names) == (("age", "smoker"), ("a", "b"))
+
+
+def test_a_guest_is_warned_about_numbers_in_another_unit(own_data, capsys):
+    own_data(f"{HEADER}no;480;a\n").load()
+    assert "age has 480 in line 2" in capsys.readouterr().err
+
+
+def test_a_guest_sees_every_column_before_it_agrees(owner):
+    columns = tuple("abcdefghijklmn")
+    terms = owner.terms().model_copy(update={"signature": Signature(columns=columns)})
+    assert f"  Reads      {', '.join(columns)}" in describe_terms(terms, owner.job, "north")

@@ -150,6 +150,11 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
     """Warn about the categories of `table` and the numbers of `raw` that the encoding loses."""
     unknown = unknown_categories(table, columns)
     notes = [f"{text} The model reads other values as none of these." for text in unknown]
+    return [*notes, *_clipped_numbers(table, raw, columns)]
+
+
+def _clipped_numbers(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+    notes = []
     for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
         values_S, margin = raw[name], RANGE_MARGIN * (high - low)
         if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
@@ -200,13 +205,16 @@ def encode(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
 
 
 def encode_labelled(
-    table: CsvTable, spec: TableSpec, remedy: str
+    table: CsvTable, spec: TableSpec, remedy: str, checks_range: bool = False
 ) -> tuple[NDArray[np.float32], NDArray[Any], list[str]]:
     """Return the inputs and targets of the rows that have a label, and warnings.
 
-    `remedy` ends the error for a label that is not one of the classes.
+    `remedy` ends the error for a label that is not one of the classes. With `checks_range`, there
+    is a warning for numbers far outside the bins.
     """
     raw, notes = read_columns(table, spec.columns, "" if spec.classes else spec.label)
+    if checks_range:
+        notes += _clipped_numbers(table, raw, spec.columns)
     targets_S: NDArray[Any]
     if spec.classes:
         targets_S = category_indices(table.column(spec.label), spec.classes, lacks_label)

@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, ValidationError
 from coterie.config.job import Job, parse_job
 from coterie.config.user_code import called_names
 from coterie.errors import JobError, JoinError
-from coterie.runs.event_text import join_some, printable
+from coterie.runs.event_text import printable
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.signature import Shape, Signature
 from coterie.transport.control.keys import write_secret
@@ -133,7 +133,7 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     unprotected = ["none: the owner can infer things about your samples from the updates"]
     sections = {
         "Runs here": [", ".join(called_names(job))],
-        "Reads": [join_some(terms.signature.columns, ", ")] * bool(terms.signature.columns),
+        "Reads": [", ".join(terms.signature.columns)] * bool(terms.signature.columns),
         "Leaves": sent,
         "Stays": [", ".join(["your samples", *job.federation.personal])],
         "Privacy": job.privacy.describe() if job.privacy else unprotected,

@@ -117,7 +117,8 @@ def read_dataset(
         unknown = unknown_categories(table, spec.columns)
         if unknown and is_training:
             raise JobError(f"{unknown[0]} {remedy}")
-        inputs, targets, notes = encode_labelled(table, spec, remedy)
+        is_new_data = read is not None or not is_training  # The bins were chosen without it.
+        inputs, targets, notes = encode_labelled(table, spec, remedy, checks_range=is_new_data)
     warn(path, [*unknown, *notes])
     return _named(spec, torch.from_numpy(inputs), torch.from_numpy(targets))
 
