@@ -33,7 +33,11 @@ from coterie.tasks.references import instantiate, resolve_function
 from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
 from coterie.tasks.table_task import read_dataset
 
-MAPPING_REMEDY = "Map your values to these under `values` in your data file."
+MAPPING_REMEDY = (
+    "Ask the owner to declare your values, or pass --data a YAML file that names your table under "
+    "`train` and maps them under `values`, as in `values: {COLUMN: {YOURS: THEIRS}}`. Map a value "
+    "to null to make it missing."
+)
 
 
 @dataclass(frozen=True)
