@@ -29,7 +29,7 @@ MISSING, UNKNOWN = -1, -2  # in place of the index of a category
 # These mark missing inputs, but as labels they are more often classes.
 CLASS_WORDS = ("none", "-")
 RECORD_INPUT = "cells"
-READ_AS_NONE = "The model reads other values as none of these."
+RANGE_MARGIN = 0.1  # New data often exceeds the range of the bins by less than this fraction of it.
 
 
 def spelling(name: str) -> str:
@@ -39,7 +39,8 @@ def spelling(name: str) -> str:
     ('new york', '7.0')
     """
     with suppress(ValueError):
-        if abs(number := float(name.replace(",", "."))) < 2**53:  # Longer codes would collide.
+        # Longer codes would collide, and so would 1_12 and 11_2, which Python reads as 112.
+        if "_" not in name and abs(number := float(name.replace(",", "."))) < 2**53:
             return repr(number)
     return unicodedata.normalize("NFKC", " ".join(name.split()).casefold())
 
@@ -145,6 +146,26 @@ def unknown_categories(table: CsvTable, columns: Iterable[ColumnSpec]) -> list[s
     return found
 
 
+def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+    """Warn about the categories of `table` and the numbers of `raw` that the encoding loses."""
+    unknown = unknown_categories(table, columns)
+    notes = [f"{text} The model reads other values as none of these." for text in unknown]
+    return [*notes, *_clipped_numbers(table, raw, columns)]
+
+
+def _clipped_numbers(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+    notes = []
+    for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
+        values_S, margin = raw[name], RANGE_MARGIN * (high - low)
+        if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
+            notes.append(
+                f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
+                f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
+                f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
+            )
+    return notes
+
+
 def _not_listed(
     table: CsvTable, name: str, rows: NDArray[Any], what: str, listed: Sequence[str]
 ) -> str:
@@ -184,13 +205,16 @@ def encode(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
 
 
 def encode_labelled(
-    table: CsvTable, spec: TableSpec, remedy: str
+    table: CsvTable, spec: TableSpec, remedy: str, checks_range: bool = False
 ) -> tuple[NDArray[np.float32], NDArray[Any], list[str]]:
     """Return the inputs and targets of the rows that have a label, and warnings.
 
-    `remedy` ends the error for a label that is not one of the classes.
+    `remedy` ends the error for a label that is not one of the classes. With `checks_range`, there
+    is a warning for numbers far outside the bins.
     """
     raw, notes = read_columns(table, spec.columns, "" if spec.classes else spec.label)
+    if checks_range:
+        notes += _clipped_numbers(table, raw, spec.columns)
     targets_S: NDArray[Any]
     if spec.classes:
         targets_S = category_indices(table.column(spec.label), spec.classes, lacks_label)
