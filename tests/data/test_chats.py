@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 
 import pytest
 
@@ -29,6 +30,7 @@ def read(folder, name: str, content: str | bytes):
         {"conversations": [{"from": "Human", "value": "Größe?"}, {"from": "gpt", "value": "42"}]},
         {"instruction": "Größe?", "input": "", "output": "42"},
         {"instruction": "Größe?", "instances": [{"input": None, "output": "42"}]},
+        {"instruction": "Größe?", "input": math.nan, "system": math.nan, "output": "42"},
         {"prompt": "Größe?", "completion": "42"},
         {"Question ": "Größe?", "ANSWER": 42},
         {"input": "Größe?", "output": "42", "messages": None},
@@ -68,6 +70,31 @@ def test_parquet_holds_nested_messages(tmp_path):
     assert (chat.messages, text.text, text.place) == (MESSAGES, "Hello", "row 2")
 
 
+def test_parquet_does_not_give_a_tool_the_arguments_of_other_rows(tmp_path):
+    import pyarrow
+    from pyarrow import parquet
+
+    tools = [{"name": "f", "arguments": {name: 1}} for name in ("city", "day")]
+    messages = [[MESSAGES[0], {"role": "assistant", "tool_calls": [tool]}] for tool in tools]
+    table = pyarrow.table({"messages": messages, "tools": [[tool] for tool in tools]})
+    parquet.write_table(table, tmp_path / "a.parquet")
+    chats, _ = read_chats(tmp_path / "a.parquet")
+    assert [chat.messages[1]["tool_calls"][0]["function"] for chat in chats] == tools
+    assert [chat.tools[0] for chat in chats] == tools
+
+
+def test_a_prompt_and_its_completion_can_be_messages_in_json(tmp_path):
+    record = {"prompt": json.dumps(MESSAGES[:1]), "completion": json.dumps(MESSAGES[1:])}
+    [chat], _ = read(tmp_path, "a.jsonl", json.dumps(record))
+    assert [message["content"] for message in chat.messages] == ["Größe?", "42"]
+
+
+def test_a_response_in_json_stays_a_text(tmp_path):
+    record = {"prompt": "[1] Write a dialogue.", "completion": json.dumps(MESSAGES)}
+    [chat], _ = read(tmp_path, "a.jsonl", json.dumps(record))
+    assert [message["content"] for message in chat.messages] == [*record.values()]
+
+
 def test_alpaca_records_keep_their_input_system_prompt_and_history(tmp_path):
     record = {"instruction": "Add.", "input": "1 2", "output": 3, "system": "Be brief."}
     record |= {"history": [["Hi", "Hello"]], "text": "formatted", "id": 7}
@@ -96,6 +123,7 @@ def test_records_without_a_response_are_skipped_with_a_warning(tmp_path):
         ('{"messages": [{"role": "agent", "content": "a"}]}', 'role "agent"'),
         ('{"messages": [{"role": "assistant", "text": "a"}]}', "has no `content`"),
         ('{"messages": [{"role": "user", "content": [{"type": "image"}]}]}', "not of the type"),
+        ('[{"role": "assistant", "content": "", "function_call": {"name": "f"}}]', "`tool_calls`"),
         ("7", "The record is 7"),
     ],
 )

@@ -10,6 +10,7 @@ from coterie.data.chat_examples import IGNORED, load_examples, tokenize_file
 from coterie.data.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
 from coterie.data.pretrained import load_config, load_tokenizer, pretrained_errors
 from coterie.errors import JobError
+from coterie.serving import huggingface
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
@@ -98,6 +99,18 @@ def test_a_template_that_drops_the_text_is_refused(tmp_path):
         tokenize_file(write(tmp_path, chat("Why?", "Because.")), tokenizer, 200)
 
 
+@pytest.mark.parametrize("role", ["system", "tool"])
+def test_a_message_that_the_template_leaves_out_is_refused(tmp_path, role):
+    messages = [{"role": role, "content": 'Say "no".'}, *chat("q", "a")]
+    tokenizer = byte_tokenizer(CHATML.replace("in messages", f"in messages if m.role != '{role}'"))
+    with pytest.raises(JobError, match=f"Record 1: .* leaves out message 1, .* `{role}`"):
+        tokenize_file(write(tmp_path, messages), tokenizer, 200)
+    with pytest.raises(JobError, match="leaves out message 1"):
+        render_prompt(tokenizer, messages[:2])
+    escaping = byte_tokenizer(CHATML.replace("m.content", "m.content | tojson"))
+    assert render_prompt(escaping, messages[:2])
+
+
 def test_a_tokenizer_without_offsets_labels_the_same_text(tmp_path):
     tokenizer = transformers.ByT5Tokenizer()
     [example], _ = tokenize_file(write(tmp_path, chat("q", "é", "r", "b")), tokenizer, 200)
@@ -176,6 +189,15 @@ def test_a_models_own_code_runs_only_if_it_is_trusted(tmp_path):
     (tmp_path / "own.py").write_text("raise SystemExit('The code has run.')")
     with pytest.raises(JobError, match="--trust-remote-code"):
         load_config(tmp_path)
+
+
+def test_a_served_tokenizer_does_not_take_a_chat_message_as_consent(tmp_path, monkeypatch):
+    config = {"tokenizer_class": "Own", "auto_map": {"AutoTokenizer": ["own.Own", None]}}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(config))
+    (tmp_path / "own.py").write_text("raise AssertionError('The code has run.')")
+    monkeypatch.setattr("builtins.input", lambda prompt: "yes")
+    with pytest.raises(JobError, match="its own Python code"):
+        huggingface.load_tokenizer(str(tmp_path), ".")
 
 
 def test_a_missing_folder_or_tokenizer_is_named(tmp_path):

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from coterie.data.chat_template import (
     PLAIN_TEMPLATE,
+    check_role_support,
     check_tool_support,
     end_of_turn,
     render_text,
@@ -209,6 +210,7 @@ def _render_turn(
     before, messages = chat.messages[:position], chat.messages[: position + 1]
     prompt = render_text(tokenizer, before, chat.tools, is_prompt=True)
     whole = render_text(tokenizer, messages, chat.tools, is_prompt=False)
+    check_role_support(tokenizer, before, chat.tools, prompt)
     check_tool_support(tokenizer, messages, chat.tools, whole, is_prompt=False)
     ending = tokenizer.eos_token or ""
     if end_token is not None and end_token in whole[_num_shared(prompt, whole) :]:

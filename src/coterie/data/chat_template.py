@@ -34,6 +34,7 @@ def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = No
     """
     checked = check_messages(messages)
     text = render_text(tokenizer, checked, tools, is_prompt=True)
+    check_role_support(tokenizer, checked, tools, text)
     check_tool_support(tokenizer, checked, tools, text, is_prompt=True)
     return list(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
@@ -63,6 +64,25 @@ def render_text(tokenizer: Any, messages: Sequence[Message], tools: Tools, is_pr
             )
         render_text(tokenizer, _PROBE, None, is_prompt=False)  # It may only have been reformatted.
     return check_text(text, "The conversation")
+
+
+def check_role_support(
+    tokenizer: Any, messages: Sequence[Message], tools: Tools, prompt: str
+) -> None:
+    """Raise JobError if the rendered `prompt` leaves out a system message or a tool's result."""
+    for role in ("system", "tool"):
+        positions = [n for n, message in enumerate(messages) if message["role"] == role]
+        # Checking every message would take quadratic time.
+        for position in (*positions[:1], *positions[1:][-1:]):
+            if messages[position]["content"].strip() in prompt:
+                continue
+            changed = [*messages]  # The template may only have reformatted the text.
+            changed[position] = {**messages[position], "content": "Another text"}
+            if prompt == render_text(tokenizer, changed, tools, is_prompt=True):
+                raise JobError(
+                    f"The model's chat template leaves out message {position + 1}, which has the "
+                    f"role `{role}`. Move its text into a user's message."
+                )
 
 
 def check_tool_support(
@@ -119,6 +139,8 @@ def _check_message(message: object, name: str) -> dict[str, Any]:
     role = "system" if checked.get("role") == "developer" else checked.get("role")
     if role not in ROLES:
         raise JobError(f"{name} has the role {_shown(role)}. Use one of {', '.join(ROLES)}.")
+    if checked.get("function_call"):
+        raise JobError(f"{name} has the deprecated `function_call`. Write it as `tool_calls`.")
     if calls := checked.pop("tool_calls", None):
         listed = calls if isinstance(calls, list) else [calls]
         checked["tool_calls"] = [_check_call(call, name) for call in listed]

@@ -6,8 +6,10 @@ Every record becomes a `Chat`, is reported in a note, or causes an error that na
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -137,7 +139,9 @@ def _instances(fields: dict[str, Any]) -> list[dict[str, Any]]:
 def _take(fields: dict[str, Any], names: Sequence[str]) -> tuple[str, Any]:
     """Remove all empty fields among `names` and the first filled one, and return the latter."""
     for name in names:
-        if (value := fields.pop(name, None)) not in (None, "", []):
+        value = fields.pop(name, None)
+        is_nan = isinstance(value, float) and math.isnan(value)  # an empty cell in pandas
+        if value not in (None, "", []) and not is_nan:
             return name, value
     return "", ""
 
@@ -183,7 +187,8 @@ def _take_exchange(fields: dict[str, Any]) -> list[Any]:
         return []
     if not prompt_name:
         raise JobError("The record has a response, but its prompt is empty. Add the prompt.")
-    if isinstance(prompt, list):
+    if isinstance(prompt := _messages_in_cell(prompt), list):
+        response = _messages_in_cell(response)
         earlier = [{**each, "weight": 0} for each in check_messages(_messages(prompt))]
     else:
         parts = (_as_text(prompt_name, prompt), _take_text(fields, CONTEXTS))
@@ -192,6 +197,15 @@ def _take_exchange(fields: dict[str, Any]) -> list[Any]:
     if isinstance(response, list):
         return [*earlier, *_messages(response)]
     return [*earlier, {"role": "assistant", "content": _as_text(response_name, response)}]
+
+
+def _messages_in_cell(value: object) -> Any:
+    """Parse a list of messages that is stored as JSON, and return any other value unchanged."""
+    if isinstance(value, str) and value.startswith("["):
+        with suppress(ValueError, RecursionError):
+            if _are_messages(parsed := json.loads(value)):
+                return parsed
+    return value
 
 
 def _history(history: object) -> list[dict[str, Any]]:
@@ -349,6 +363,14 @@ def _parquet_records(path: Path) -> Records:
     from pyarrow import ArrowException, parquet
 
     try:
-        return _numbered("row", parquet.read_table(path).to_pylist())
+        rows = parquet.read_table(path).to_pylist()
     except ArrowException as error:
         raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
+    return _numbered("row", [{k: _without_nulls(v) for k, v in row.items()} for row in rows])
+
+
+def _without_nulls(value: Any) -> Any:
+    """Remove null fields, with which Parquet gives each object the fields of all other rows."""
+    if isinstance(value, dict):
+        return {name: _without_nulls(each) for name, each in value.items() if each is not None}
+    return [_without_nulls(each) for each in value] if isinstance(value, list) else value

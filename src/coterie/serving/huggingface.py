@@ -50,9 +50,9 @@ def load_tokenizer(name: str, root: str | Path) -> Any:
     import transformers
 
     folder = Path(root, name)
-    tokenizer = _load(
-        transformers.AutoTokenizer.from_pretrained, folder if folder.is_dir() else name
-    )
+    source = folder if folder.is_dir() else name
+    # By default, transformers asks for consent on standard input, where a chat's messages arrive.
+    tokenizer = _load(transformers.AutoTokenizer.from_pretrained, source, trust_remote_code=False)
     # Without its files, transformers builds a tokenizer for which every word is unknown.
     if set(tokenizer.get_vocab()) <= {*tokenizer.all_special_tokens, "▁"}:
         raise JobError(
@@ -71,7 +71,7 @@ def load_image_processor(name: str, root: str | Path) -> Any:
     folder = Path(root, name)
     try:
         return transformers.AutoImageProcessor.from_pretrained(
-            str(folder) if folder.is_dir() else name
+            str(folder) if folder.is_dir() else name, trust_remote_code=False
         )
     except (OSError, ValueError, ImportError) as error:
         raise JobError(
@@ -244,6 +244,11 @@ def _load(load: Callable[..., Any], source: str | Path, **options: Any) -> Any:
     try:
         return load(str(source), **options)
     except (OSError, ValueError, ImportError) as error:
+        if "trust_remote_code" in str(error):
+            raise JobError(
+                f"{source} needs to run its own Python code, which is allowed only for a run of "
+                "`coterie finetune --trust-remote-code`. Use such a run, or another model."
+            ) from error
         raise JobError(
             f"Cannot load {source} ({quoted(error)}). Save the model and its tokenizer there with "
             "save_pretrained, with the weights in safetensors format."
