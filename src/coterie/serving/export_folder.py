@@ -21,6 +21,7 @@ from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import uncompiled
 from coterie.serving import huggingface
+from coterie.serving.generation.load import find_tokenizer, is_language_model
 from coterie.serving.language_run import load_run_tokenizer, locate_base
 from coterie.serving.load import TrainedModel
 from coterie.serving.predictions import writing
@@ -60,6 +61,9 @@ def export_folder(
         module = _merged(module)
     if isinstance(trained.source.spec, LanguageModelSpec) and not _is_adapted(module):
         _stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
+    elif merge and is_language_model(module):
+        with suppress(JobError):  # A model can be exported without a tokenizer.
+            _stop_at_end_of_turn(module.generation_config, find_tokenizer(trained, tokenizer))
     with writing(folder), without_progress_bars():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
@@ -67,16 +71,25 @@ def export_folder(
             _check_reopened(module, partial)
             _save_tokenizer(trained, tokenizer, partial)
             _save_processing(trained, Path(partial))
-            for file in [path for path in Path(partial).rglob("*") if path.is_file()]:
-                target = folder / file.relative_to(partial)
-                target.parent.mkdir(parents=True, exist_ok=True)
-                file.replace(target)
+            _move_files(Path(partial), folder)
     call = f"{type(base_model(module)).__name__}.from_pretrained"
     if not _is_adapted(module):
         return f"{call}({str(folder)!r})"
     revision = f", revision={_base_revision(module)!r}" if _base_revision(module) else ""
     base = f"{call}({huggingface.tokenizer_name(module)!r}{revision})"
     return f"PeftModel.from_pretrained({base}, {str(folder)!r})"
+
+
+def _move_files(partial: Path, folder: Path) -> None:
+    """Move an export into place. The files of an earlier tokenizer would change the new one."""
+    if (partial / "tokenizer_config.json").is_file():
+        for name in (*TOKENIZER_FILES, "chat_template.jinja"):
+            if not (partial / name).exists():
+                (folder / name).unlink(missing_ok=True)
+    for file in [path for path in partial.rglob("*") if path.is_file()]:
+        target = folder / file.relative_to(partial)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        file.replace(target)
 
 
 def _is_adapted(module: Any) -> bool:

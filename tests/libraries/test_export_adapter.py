@@ -1,0 +1,47 @@
+"""An exported folder holds one model, which stops where its responses end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.config.language_model import LoraSpec
+from coterie.tasks.language_model.model import with_adapter
+from tests.libraries.test_chat_examples import byte_tokenizer, transformers
+from tests.libraries.test_language_model import tiny
+
+
+@pytest.fixture(autouse=True)
+def folders(tmp_path, monkeypatch):
+    """A base model without a chat template, and an adapter with one."""
+    monkeypatch.chdir(tmp_path)
+    tiny("llama").save_pretrained("base")
+    byte_tokenizer(None).save_pretrained("base")
+    base = transformers.AutoModelForCausalLM.from_pretrained("base")
+    with_adapter(base, LoraSpec(rank=2)).save_pretrained("adapter")
+    byte_tokenizer().save_pretrained("adapter")
+
+
+def export(*arguments: str):
+    return CliRunner().invoke(app, ["export", *arguments, "--to", "huggingface"])
+
+
+def test_a_merged_adapter_folder_stops_at_the_end_of_its_turn():
+    assert export("adapter", "--merge", "--out", "out").exit_code == 0
+    end = byte_tokenizer().convert_tokens_to_ids("<end>")
+    assert end in transformers.GenerationConfig.from_pretrained("out").eos_token_id
+
+
+def test_an_export_does_not_inherit_the_template_of_the_one_that_it_replaces():
+    assert export("adapter", "--merge", "--out", "out").exit_code == 0
+    Path("out/notes.txt").touch()
+    assert export("base", "--out", "out").exit_code == 0
+    assert not transformers.AutoTokenizer.from_pretrained("out").chat_template
+    assert Path("out/notes.txt").exists()
+
+
+def test_merging_does_not_overwrite_the_base_model():
+    assert export("adapter", "--merge", "--out", "base").exit_code != 0
