@@ -84,6 +84,13 @@ def test_a_file_with_fewer_records_than_the_default_batch_is_accepted():
     assert load_job(result["job"]).batch == 3
 
 
+def test_lora_warns_if_the_template_ends_responses_with_another_token_than_the_model():
+    assert "own end token" not in finetune("--dry-run")[1]
+    byte_tokenizer().save_pretrained("base")
+    assert "own end token" in finetune("--dry-run")[1]
+    assert "own end token" not in finetune("--dry-run", "--full")[1]
+
+
 def test_an_encoder_decoder_model_is_refused():
     transformers.T5Config().save_pretrained("base")
     assert "encoder-decoder" in finetune()[0]["error"]

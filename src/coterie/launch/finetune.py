@@ -14,10 +14,11 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.data.base_model import locate
 from coterie.data.chat_examples import IGNORED, ChatExamples, load_examples
-from coterie.data.chat_template import PLAIN_TEMPLATE, render_prompt
+from coterie.data.chat_template import PLAIN_TEMPLATE, end_of_turn, render_prompt
 from coterie.data.chats import Chat
 from coterie.data.pretrained import load_config, load_tokenizer
 from coterie.errors import CoterieError, JobError
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.find_run import EVENTS_FILE
 
 DEFAULT_BATCH = 8
@@ -81,6 +82,8 @@ def finetuning_job(name: str, task: Mapping[str, Any], overrides: Sequence[str])
     values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
     values["batch"] = min(DEFAULT_BATCH, len(data.train))
     description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
+    if spec.lora is not None and data.sample.messages:
+        description += _end_token_warning(config, tokenizer)
     return FinetuningJob(
         values, description, data.notes, Sample.of(data.sample, tokenizer), tokenizer
     )
@@ -170,6 +173,20 @@ def _describe(data: ChatExamples, max_length: int, has_plain_template: bool) -> 
     if has_plain_template:
         lines.append('The model has no chat template, so turns start with "User:" or "Assistant:".')
     return lines
+
+
+def _end_token_warning(config: Any, tokenizer: Any) -> list[str]:
+    """Warn about an end token whose embedding may be untrained, since LoRA leaves it frozen."""
+    configured = getattr(config, "eos_token_id", None)
+    known = configured if isinstance(configured, list) else [configured]
+    token = end_of_turn(tokenizer)
+    if token in (None, tokenizer.eos_token) or tokenizer.convert_tokens_to_ids(token) in known:
+        return []
+    return [
+        f"{WARNING_PREFIX}The chat template ends responses with {token!r}, which is not the "
+        "model's own end token. A base model may not learn it with LoRA. If responses do not "
+        "stop, use the instruction-tuned model or --full."
+    ]
 
 
 def response_before(job: Job, prepared: FinetuningJob) -> str:
