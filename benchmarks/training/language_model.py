@@ -8,7 +8,7 @@ checkpointing, and is also run without that. The first step is not timed.
 
 The part `hosts` trains for one epoch with the strategy `auto` on hosts with speeds of 4 : 2 : 1,
 and on the fastest host alone. The ratio compares their training steps, including synchronisation.
-The whole run also includes loading, measuring, evaluating and saving. Emulated hosts slow each
+The whole run also includes measuring, evaluating and saving. Emulated hosts slow each
 other down, so the speed at which the fastest host computed beside the others is reported too.
 
 Tokens are those of the examples, without padding.
@@ -194,7 +194,7 @@ def train_on_hosts(task: LanguageModel, args: argparse.Namespace, num_hosts: int
     chosen = plans[-1]["chosen"]
     return {
         "per_s": count_tokens(task, range(task.num_train)) / training_s,
-        "whole_s": events[-1]["time_s"] - events[0]["time_s"],
+        "whole_s": events[-1]["time_s"] - select(events, state="ready")[-1]["time_s"],
         "fastest_per_s": computed_per_s(task, events) if num_hosts > 1 else None,
         "loss": scores[-1]["metrics"]["test_loss"],
         "plan": f"{chosen['strategy']}, shares {[*chosen['shares'].values()]}",

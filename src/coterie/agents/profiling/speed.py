@@ -59,10 +59,11 @@ def probe_steps(
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
-    small, large = min(probe.batch_sizes), max(probe.batch_sizes)
+    small = min(probe.batch_sizes) if learner.accumulating_task is None else 1
     measure = partial(_measure_saved, scratch, _random_indices(learner, rng, small))
     small_bytes, warm_up_s = yield from _timed(measure, small)
     saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
+    large = max(probe.batch_sizes)
     largest_bytes = small_bytes / small * large  # parameters count in it
     estimate, warning = yield from _estimate_memory(learner, large, largest_bytes, free_bytes)
     sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
@@ -70,7 +71,8 @@ def probe_steps(
     if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
         batches = [draw(size) for size in _affordable_sizes(sizes, warm_up_s / small)]
         first_s = warm_up_s + (yield from _start_optimizer(scratch))
-        timings = yield from _time_long_steps(scratch, batches, saved, is_awaited)
+        if not _is_warm_up_enough(learner, warm_up_s):
+            timings = yield from _time_long_steps(scratch, batches, saved, is_awaited)
         timings = timings or [(small, first_s)]
     for size in () if is_slow else sizes:
         timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
@@ -129,6 +131,14 @@ def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
     (False, True)
     """
     return MIN_STEPS * sample_s * sum(sizes) > MAX_PROBE_S + len(sizes) * seconds
+
+
+def _is_warm_up_enough(learner: ModelLearner, warm_up_s: float) -> bool:
+    """Return whether a slow step consists of micro-batches, so that one sample predicts its time.
+
+    Only the faster agents would finish further steps, and the slowest would look slower than it is.
+    """
+    return learner.accumulating_task is not None and warm_up_s > MAX_STEP_S
 
 
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
