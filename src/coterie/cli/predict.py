@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.model_options import ModelOptions, Source
+from coterie.cli.model_options import ModelOptions, Source, warn_if_newer_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
@@ -198,6 +198,7 @@ def _export_folder(
     from coterie.serving.load import load_trained
     from coterie.serving.source import Source as ModelSource
 
+    warn_if_newer_run(source, runs)
     found = ModelSource.find(source, runs)
     with recording_reads() as read:
         trained = load_trained(found, options.step, device="cpu", model=options.model or None)

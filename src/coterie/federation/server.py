@@ -24,6 +24,7 @@ from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_text import join_some
 from coterie.runs.limits import INTERRUPTED, Limits
+from coterie.runs.plan_text import variant_names
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
@@ -384,5 +385,5 @@ def describe_strategy(settings: Federation, pack: Pack | None = None) -> str:
     updates = f"{settings.buffer:,} buffered updates" if settings.buffer else "updates"
     guests = f"{settings.num_guests:,} guests"
     guests = f"{settings.cohort:,} of {guests} at once" if settings.cohort else guests
-    codec = f", compressed with {pack}" if pack else ""
+    codec = f", compressed with {' and '.join(variant_names(str(pack))) or pack}" if pack else ""
     return f"{settings.algorithm}, {settings.rule} of {updates}, from {guests}{codec}"

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from coterie.config.task_specs import TEST_LOSS
-from coterie.runs.best_weights import read_score
 from coterie.runs.event_text import (
     Event,
     describe_best,
@@ -69,12 +68,9 @@ def _guest_texts(summary: Event) -> list[str]:
 
 def _best_text(best: Event) -> str:
     """Describe the best weights. A loss says little, so their other metrics follow it."""
-    path = Path(text_of(best, "path"))
-    text = f"{describe_best(best)} ({path.name})"
-    score = read_score(path) if text_of(best, "metric") == TEST_LOSS else None
-    if score is None or score.value != number_of(best, "value"):  # A resume may have replaced them.
-        return text
-    others = [f"{k} {format_number(v)}" for k, v in score.metrics.items() if k != TEST_LOSS]
+    text = f"{describe_best(best)} ({Path(text_of(best, 'path')).name})"
+    metrics = metrics_of(best) if text_of(best, "metric") == TEST_LOSS else {}
+    others = [f"{k} {format_number(v)}" for k, v in metrics.items() if k != TEST_LOSS]
     return f"{text}, with {', '.join(others)}" if others else text
 
 

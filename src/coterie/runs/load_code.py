@@ -23,7 +23,10 @@ PLAIN_KINDS = ("supervised", "autoencoder", "lightning", "prototypes")  # they t
 
 def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) -> dict[str, Any]:
     """Return the summary's fields that name the best weights and show how to load them."""
-    best = [event_fields(path, score) for path, score in all_scores(run_folder).items()]
+    best = [
+        {**event_fields(path, score), "metrics": dict(score.metrics)}
+        for path, score in all_scores(run_folder).items()
+    ]
     paths = [Path(fields["path"]) for fields in best]
     if not paths and checkpoint_folder is not None:
         paths = sorted(checkpoint_folder.rglob("model.safetensors"))[:1]

@@ -62,10 +62,18 @@ def strategy_name(expression: str) -> str:
         f"{'up to ' if kind == 'DyLU' else ''}{num} local step{'' if num == '1' else 's'}"
         for kind, num in re.findall(r"(Every|DyLU)\((\d+)", expression)
     ]
-    for pattern, words in _VARIANTS.items():
-        if match := re.search(pattern, expression):
-            details.append(words or match[1].lower())
+    details += variant_names(expression)
     return f"{names[0]} ({', '.join(details)})" if details else names[0]
+
+
+def variant_names(expression: str) -> list[str]:
+    """Return the common names of the codecs, rules and transports in an expression.
+
+    >>> variant_names("ErrorFeedback(Int8())")
+    ['int8']
+    """
+    matches = ((re.search(pattern, expression), words) for pattern, words in _VARIANTS.items())
+    return [words or match[1].lower() for match, words in matches if match]
 
 
 def with_strategy_names(text: str) -> str:

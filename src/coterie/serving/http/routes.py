@@ -119,6 +119,8 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
             f"This server has version {model.version} of {model.name}, not {found[2]!r:.40}. Omit "
             "the version to use the newest.",
         )
+    if path == "/v1/responses":
+        return Refusal(404, "OpenAI's Responses API is not supported. Use /v1/chat/completions.")
     return Refusal(
         404,
         f"There is no path {path!r:.80}. Send requests to /v2/models/{model.name}/infer, or see "
