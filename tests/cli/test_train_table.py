@@ -241,3 +241,12 @@ def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder)
 def test_all_columns_are_offered_as_the_label(folder):
     Path("wide.csv").write_text(",".join("abcdefghijklmn") + "\n" + ",".join("1" * 14))
     assert "l, m, n." in coterie("train wide.csv", 2).stderr
+
+
+def test_a_resumed_run_warns_if_its_rows_were_reordered(folder, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(folder, tmp_path / "copy"))
+    resume = "train people.yaml --resume-from runs/people --epochs"
+    assert "differ" not in coterie(f"{resume} 9").output
+    header, *rows = Path("people.csv").read_text().splitlines()
+    Path("people.csv").write_text("\n".join([header, *sorted(rows)]))
+    assert "order differ" in coterie(f"{resume} 10").output

@@ -150,3 +150,13 @@ def test_only_the_owner_s_scripts_name_trackers(harness):
     h.send("a", TrackersWanted(trackers=["wandb"]))
     h.send("b", TrackersWanted(trackers=["mlflow"]))
     assert [event["trackers"] for event in h.events_of("track")] == [["mlflow"]]
+
+
+def test_a_resumed_run_warns_only_if_the_order_of_its_samples_has_changed(harness):
+    meta = {"round": 20, "num_steps": 20, "num_epochs": 1, "num_train": 640, "free": {}}
+    for order_digest, is_changed in ((0, False), (1, True)):
+        resume = ResumeState({}, {**meta, "order_digest": order_digest})
+        h = harness(2, resume=resume, **SCRIPT_JOB)
+        h.num_script_epochs = 2
+        h.connect().run_to_end()
+        assert any("order differ" in e["text"] for e in h.events_of("warning")) == is_changed

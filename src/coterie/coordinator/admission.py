@@ -14,6 +14,7 @@ from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
 from coterie.runs import events
+from coterie.runs.checkpoint import changed_order_warning
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.encoding import BadMessage
@@ -141,7 +142,7 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
         else SampleLedger(num_train=ready.num_train)
     )
     run.results.last_saved_round = run.progress.ledger.committed
-    _adopt_data(run, ready.data)
+    _adopt_data(run, ready)
     num_parameters = run.layout.size
     run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))
     run.outbox.log(events.ModelSignature(**ready.signature.model_dump()))
@@ -162,12 +163,14 @@ def _data_difference(one: DataFingerprint | None, other: DataFingerprint | None)
     return one.difference(other) if one is not None and other is not None else ""
 
 
-def _adopt_data(run: Run, found: DataFingerprint | None) -> None:
-    """Record a script's data fingerprint, and warn if it differs from that of the checkpoint."""
-    run.data_fingerprint = found
+def _adopt_data(run: Run, ready: messages.TaskReady) -> None:
+    """Record a script's data fingerprint, and warn if the checkpoint had other data."""
+    run.data_fingerprint = found = ready.data
     stored = run.resume.meta.get("data") if run.resume else None
     if stored and (difference := _data_difference(found, DataFingerprint.model_validate(stored))):
         run.outbox.log(events.RunWarning(text=CHANGED_DATA_WARNING.format(difference=difference)))
+    elif run.resume and (text := changed_order_warning(ready.order_digest, run.resume.meta)):
+        run.outbox.log(events.RunWarning(text=text))
 
 
 def _dismiss_remote_agents(run: Run, mismatch: str) -> None:

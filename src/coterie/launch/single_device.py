@@ -244,6 +244,7 @@ class SingleDeviceRun:
             "num_epochs": self.num_epochs
             + sum(not spans for spans in self.unlearned_spans.values()),
             "num_train": self.num_train,
+            "order_digest": learner.order_digest,
             "free": {str(epoch): spans for epoch, spans in self.unlearned_spans.items() if spans},
             "layout": checkpoint.describe_layout(learner.layout),
             "metrics": self.metrics,
@@ -264,6 +265,9 @@ class SingleDeviceRun:
             until=job.until,
         )
         run.start(start, self._resumed, warning)
+        meta = self._resumed.meta if self._resumed else {}
+        if changed := checkpoint.changed_order_warning(self.learner.order_digest, meta):
+            run.warn(changed)
         run.log(events.Agent(member=AGENT_NAME, state="ready"))
         run.log(events.ModelSignature(**describe_data(self.learner.task).model_dump()))
         self._log_data_warnings()

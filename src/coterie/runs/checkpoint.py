@@ -141,6 +141,17 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
     return {"names": list(layout.names), "shapes": [list(shape) for shape in layout.shapes]}
 
 
+def changed_order_warning(order_digest: int, meta: Mapping[str, Any]) -> str:
+    """Return a warning if a run resumes on other samples than its checkpoint had, or ""."""
+    if meta.get("order_digest") in (None, order_digest):
+        return ""
+    return (
+        "The samples or their order differ from those of the checkpoint. An unfinished epoch may "
+        "repeat or skip samples, and held-out samples may already have been trained on. Restore "
+        "the data and the seed, or start a new run."
+    )
+
+
 def check_layout(expected: Layout, meta: Mapping[str, JSON]) -> None:
     """Raise CheckpointError if a checkpoint belongs to another model.
 

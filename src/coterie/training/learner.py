@@ -134,13 +134,18 @@ class ModelLearner:
             needs_closure=self.needs_closure,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
             schedule_follows=followed_by(self.scheduler),
-            order_digest=shuffle_fingerprint(self.setup.seed) ^ row_order_checksum(self.task),
+            order_digest=self.order_digest,
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
             signature=describe_data(self.task),
             data=self.setup.data_fingerprint,
             sample_costs=self.sample_costs,
         )
+
+    @property
+    def order_digest(self) -> int:
+        """A checksum that differs between learners that put other samples at the same position."""
+        return shuffle_fingerprint(self.setup.seed) ^ row_order_checksum(self.task)
 
     @property
     def sample_costs(self) -> tuple[int, ...]:

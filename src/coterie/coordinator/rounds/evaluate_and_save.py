@@ -244,12 +244,14 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     """Return the metadata that a checkpoint stores beside the agents' files."""
     ledger, layout = run.progress.ledger, run.layout
     assert layout is not None
+    ready = (member.ready for member in run.membership.members.values() if member.ready)
     return {
         "round": after_round,
         "num_steps": ledger.num_issued_steps,
         # An epoch whose samples are all issued is complete by the time this state is reached.
         "num_epochs": ledger.num_epochs + sum(not free for free in ledger.free.values()),
         "num_train": ledger.num_train,
+        "order_digest": next((each.order_digest for each in ready), None),
         "free": {str(epoch): [list(span) for span in free] for epoch, free in ledger.free.items()},
         "in_parts": sorted(ledger.partitioned_epochs),
         "layout": describe_layout(layout),
