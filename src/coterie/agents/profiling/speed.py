@@ -275,7 +275,7 @@ def _fitting_sizes(
     sizes: Sequence[int], estimate: tuple[float, float] | None, free_bytes: float
 ) -> list[int]:
     """Replace the batch sizes that do not fit into memory with the largest one that does."""
-    if estimate is None:
+    if estimate is None or math.isinf(free_bytes):
         return sorted(sizes)
     max_size = _max_fitting_batch(estimate, free_bytes)
     return sorted({min(size, max_size) for size in sizes})
