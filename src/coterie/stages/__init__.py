@@ -1,0 +1,1 @@
+"""Runs the shards of a split model on several agents, and passes activations between them."""
