@@ -370,7 +370,7 @@ def test_a_good_checkpoint_is_resumed_without_a_warning(tmp_path: Path) -> None:
 
 def test_another_format_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("coterie.runs.manifest._FORMAT", "coterie checkpoint 2")
+        patch.setattr("coterie.runs.manifest._FORMAT", "coterie checkpoint 99")
         save(tmp_path, 20, FILES, {})
     with pytest.raises(CheckpointError, match="another version of Coterie"):
         load(tmp_path)

@@ -5,6 +5,7 @@
                                   /model.safetensors
                                   /state/<agent>.safetensors
 
+A split model has `shards/model-N.safetensors` in place of `model.safetensors`.
 Names that start with a dot are temporary. Files are handled as bytes, so torch is not needed.
 """
 
@@ -29,6 +30,7 @@ from coterie.runs.manifest import (
     META_FILE,
     encode_meta,
     read_meta,
+    shard_files,
     verified_files,
     verify_files,
 )
@@ -41,7 +43,7 @@ _TEMPORARY_ENTRY = re.compile(r"\.(step-\d+|latest)\.(partial|replaced|pruned)")
 
 @dataclass(frozen=True)
 class LoadedCheckpoint:
-    """The verified content of a checkpoint."""
+    """The verified content of a checkpoint. The files of a split model are left on disk."""
 
     folder: Path
     step: int
@@ -105,19 +107,26 @@ def load(path: Path) -> LoadedCheckpoint:
         raise _damage_error(damage, _first_good(older)) from damage
 
 
-def load_resumable(path: Path) -> tuple[LoadedCheckpoint, str]:
+def load_resumable(path: Path, reads_files: bool = True) -> tuple[LoadedCheckpoint, str]:
     """Return the checkpoint to resume from, and a warning if a later one is damaged.
 
     For a run folder, this is its newest good checkpoint. A damaged checkpoint folder is refused.
+    Without `reads_files`, the files are verified but left on disk.
     """
     folder, *older = _candidates(path.absolute())
     try:
-        return _load(folder), ""
+        return _load(folder, reads_files), ""
     except CheckpointError as damage:
         good = _first_good(older)
         if folder == path.absolute() or good is None:
             raise _damage_error(damage, good) from damage
-        return _load(good), f"{damage} Resuming from {good.name}, the newest good checkpoint."
+        warning = f"{damage} Resuming from {good.name}, the newest good checkpoint."
+        return _load(good, reads_files), warning
+
+
+def is_sharded(folder: Path) -> bool:
+    """Return whether a checkpoint folder holds a split model."""
+    return bool(shard_files(read_meta(folder)[2]))
 
 
 def newest_checkpoint(run: Path) -> Path | None:
@@ -191,8 +200,11 @@ def _describe_parameters(layout: Mapping[str, JSON]) -> list[str]:
 # -- finding and reading -------------------------------------------------------------------------
 
 
-def _load(folder: Path) -> LoadedCheckpoint:
+def _load(folder: Path, reads_files: bool = True) -> LoadedCheckpoint:
     step, meta, manifest = read_meta(folder)
+    if not reads_files or shard_files(manifest):
+        verify_files(folder, manifest)
+        return LoadedCheckpoint(folder, step, meta, {})
     return LoadedCheckpoint(folder, step, meta, dict(verified_files(folder, manifest)))
 
 

@@ -8,8 +8,7 @@ import threading
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-
-from coterie.runs.weights_file import WeightsFile
+from typing import Protocol, runtime_checkable
 
 MAX_MEMORY_BYTES = 32 << 20
 BLOCK_BYTES = 1 << 20
@@ -78,7 +77,17 @@ class SpooledChunks:
             return self._file.read(len(place))
 
 
-FileData = bytes | SpooledData | SpooledChunks | WeightsFile
+@runtime_checkable
+class StreamedData(Protocol):
+    """The content of a file that need not be in memory."""
+
+    def __len__(self) -> int: ...
+
+    def blocks(self) -> Iterator[bytes | memoryview]:
+        """Iterate over the bytes in order."""
+
+
+FileData = bytes | StreamedData
 
 
 def copy_parts(parts: Sequence[memoryview]) -> FileData:
@@ -95,6 +104,6 @@ def copy_parts(parts: Sequence[memoryview]) -> FileData:
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:
     """Iterate over the content in blocks, without loading more of it into memory."""
-    if isinstance(data, SpooledData | SpooledChunks | WeightsFile):
+    if isinstance(data, StreamedData):
         return data.blocks()
     return iter([data])

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from io import BufferedReader
 from pathlib import Path, PurePosixPath
@@ -20,6 +21,8 @@ JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON
 
 META_FILE = "meta.json"
 _FORMAT = "coterie checkpoint 1"
+_SHARDED_FORMAT = "coterie checkpoint 2"  # only for split models
+_SHARD_FILE = re.compile(r"shards/model-\d+\.safetensors")
 _HASH_FIELD = b',\n  "sha256": "'  # starts the last line: the hash of everything before it
 
 
@@ -51,12 +54,27 @@ def digest(data: FileData) -> str:
     return sha256.hexdigest()
 
 
+def shard_file(number: int) -> str:
+    """Return the name of the file with one shard's weights."""
+    return f"shards/model-{number}.safetensors"
+
+
+def shard_files(names: Iterable[str]) -> list[str]:
+    """Return those of a checkpoint's files that hold the weights of shards.
+
+    >>> shard_files(["model.safetensors", shard_file(0)])
+    ['shards/model-0.safetensors']
+    """
+    return sorted(filter(_SHARD_FILE.fullmatch, names))
+
+
 def encode_meta(step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON]) -> bytes:
     """Return the content of meta.json. Raise CheckpointError for unsafe file names."""
     for name in files:
         _check_name(name)
     manifest = {name: {"bytes": len(data), "sha256": digest(data)} for name, data in files.items()}
-    document = {"format": _FORMAT, "step": step, "meta": dict(meta), "files": manifest}
+    version = _SHARDED_FORMAT if shard_files(files) else _FORMAT
+    document = {"format": version, "step": step, "meta": dict(meta), "files": manifest}
     try:
         head = json.dumps(document, indent=2).removesuffix("\n}").encode()
     except (TypeError, ValueError) as error:
@@ -75,7 +93,7 @@ def read_meta(folder: Path) -> tuple[int, dict[str, JSON], dict[str, FileEntry]]
     if data != head + _hash_line(head):
         raise CheckpointError(f"{folder / META_FILE} is damaged: it differs from its own SHA-256.")
     manifest = _parse_manifest(data, folder / META_FILE)
-    if manifest.format != _FORMAT:
+    if manifest.format not in (_FORMAT, _SHARDED_FORMAT):
         raise CheckpointError(
             f"{folder / META_FILE} has the format {manifest.format!r:.80} instead of {_FORMAT!r}. "
             "It needs another version of Coterie."

@@ -56,7 +56,7 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     if resume is None:
         return None
     check_unused(_folder_of_run(resume) or resume)
-    saved, skipped_warning = checkpoint.load_resumable(resume)
+    saved, skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
     check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
     if skipped_warning:
         print(f"{WARNING_PREFIX}{skipped_warning}", file=sys.stderr)

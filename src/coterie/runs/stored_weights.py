@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.errors import CheckpointError, JobError
 from coterie.runs.best_weights import best_file, read_score
 from coterie.runs.checkpoint import run_checkpoints
-from coterie.runs.manifest import read_meta, verify_files
+from coterie.runs.manifest import read_meta, shard_files, verify_files
 
 BEST, LATEST = "best", "latest"
 WEIGHTS_FILE = "model.safetensors"
@@ -17,12 +17,18 @@ WEIGHTS_FILE = "model.safetensors"
 
 @dataclass(frozen=True)
 class StoredWeights:
-    """A file of weights in a run folder."""
+    """A file of weights in a run folder, or a folder with a file for each shard."""
 
     path: Path
     version: str  # the step after which they were written
     note: str = ""  # set if these are not the weights that were asked for
     metrics: Mapping[str, float] = field(default_factory=dict)  # only for the best weights
+    shards: tuple[Path, ...] = ()
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """The safetensors files that together hold the weights."""
+        return self.shards or (self.path,)
 
 
 def normalize_step(step: str | int) -> str:
@@ -85,7 +91,7 @@ def find_weights(
         except CheckpointError as error:
             damage, note = damage or error, f"{error} The weights of an earlier step are used."
         else:
-            return StoredWeights(found.path, found.version, note)
+            return replace(found, note=note)
     raise damage or CheckpointError(
         f"{run} has no weights. Wait for its first checkpoint, or name another run."
     )
@@ -102,6 +108,10 @@ def _best_version(path: Path) -> str:
 def _verified(folder: Path, learner: str) -> StoredWeights:
     name = f"{learner}/{WEIGHTS_FILE}" if learner else WEIGHTS_FILE
     step, _, manifest = read_meta(folder)
+    if shards := shard_files(manifest):
+        verify_files(folder, {shard: manifest[shard] for shard in shards})
+        paths = tuple(folder / shard for shard in shards)
+        return StoredWeights(paths[0].parent, str(step), shards=paths)
     if name not in manifest:
         raise CheckpointError(f"{folder} has no {name}. It contains {', '.join(manifest)}.")
     verify_files(folder, {name: manifest[name]})

@@ -293,7 +293,7 @@ def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights
     for attempt in range(MAX_TRIES):
         stored = source.weights(step)
         try:
-            weights = read_weights(stored.path)
+            weights = {n: v for path in stored.paths for n, v in read_weights(path).items()}
             break
         except FileNotFoundError:
             if attempt == MAX_TRIES - 1:

@@ -11,6 +11,7 @@ import json
 from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,26 +20,21 @@ from safetensors.torch import load
 from torch import Tensor
 
 from coterie.errors import CheckpointError
+from coterie.shards.weights_files import (
+    DTYPE_NAMES,
+    METADATA_KEY,
+    TensorFiles,
+    TensorInfo,
+    file_header,
+)
+from coterie.shards.weights_files import (
+    bytes_of as bytes_of,
+)
 
 TreePath = tuple[str, ...]  # the keys and indices that lead to a value
 
 _STRUCTURE = "coterie.structure"
-_RESERVED_NAME = "__metadata__"
 _MAX_HEADER_BYTES = 100_000_000  # safetensors writes longer headers, and then cannot read them
-
-_SAFETENSORS_DTYPES = {  # names in safetensors; other dtypes are stored as bytes
-    torch.bool: "BOOL",
-    torch.uint8: "U8",
-    torch.int8: "I8",
-    torch.int16: "I16",
-    torch.int32: "I32",
-    torch.int64: "I64",
-    torch.float16: "F16",
-    torch.bfloat16: "BF16",
-    torch.float32: "F32",
-    torch.float64: "F64",
-    torch.complex64: "C64",
-}
 
 
 @dataclass(frozen=True)
@@ -115,23 +111,12 @@ def tensor_parts(
     >>> load(data)
     {'w': tensor([1., 1.])}
     """
-    entries: dict[str, Any] = {_RESERVED_NAME: dict(metadata)} if metadata else {}
-    stop, parts = 0, []
-    for name in sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name)):
-        tensor, start = tensors[name], stop
-        for values in tensor.vectors if isinstance(tensor, Concatenation) else [tensor]:
-            parts.append(bytes_of(values))
-            stop += len(parts[-1])
-        kind, shape = _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape)
-        entries[name] = {"dtype": kind, "shape": shape, "data_offsets": [start, stop]}
-    head = json.dumps(entries, separators=(",", ":")).encode()
-    head += b" " * (-len(head) % 8)
-    return [memoryview(len(head).to_bytes(8, "little") + head), *parts]
-
-
-def bytes_of(values: Tensor) -> memoryview:
-    """Return a tensor's bytes in row-major order, without a copy if it is contiguous on the CPU."""
-    return values.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+    index = {name: TensorInfo(each.dtype, tuple(each.shape)) for name, each in tensors.items()}
+    header, names = file_header(index, metadata)
+    parts = [memoryview(header)]
+    for tensor in (tensors[name] for name in names):
+        parts += map(bytes_of, tensor.vectors if isinstance(tensor, Concatenation) else [tensor])
+    return parts
 
 
 def copy_to_cpu(tree: Any) -> Any:
@@ -164,7 +149,7 @@ def unpack_state(data: bytes) -> Any:
     try:
         tensors = load(data)
         header = json.loads(data[8 : 8 + _header_bytes(data)])
-        structure = header.get(_RESERVED_NAME, {}).get(_STRUCTURE)
+        structure = header.get(METADATA_KEY, {}).get(_STRUCTURE)
         if structure is not None:
             return _rebuild(json.loads(structure), tensors)
     except (SafetensorError, LookupError, ValueError, TypeError, RuntimeError) as error:
@@ -176,6 +161,12 @@ def unpack_state(data: bytes) -> Any:
         "This safetensors file was written by another program and is not a saved state. Read it "
         "with safetensors.torch.load."
     )
+
+
+def open_state(path: Path) -> Any:
+    """Read a file that holds the result of `pack_state`, with a `TensorPlace` for each tensor."""
+    file = TensorFiles.open([path])
+    return _rebuild(json.loads(file.metadata[_STRUCTURE]), file.places)
 
 
 def _header_bytes(packed: bytes) -> int:
@@ -221,9 +212,9 @@ def _store_tensor(
 ) -> dict[str, Any]:
     dense = _dense_on_cpu(tensor, path) if isinstance(tensor, Tensor) else tensor
     name = ".".join(path)
-    while name in tensors or name == _RESERVED_NAME:  # {"a.b": x} beside {"a": {"b": y}}
+    while name in tensors or name == METADATA_KEY:  # {"a.b": x} beside {"a": {"b": y}}
         name += "~"
-    if isinstance(dense, Concatenation) or dense.dtype in _SAFETENSORS_DTYPES:
+    if isinstance(dense, Concatenation) or dense.dtype in DTYPE_NAMES:
         tensors[name] = dense
         return {"tensor": name}
     tensors[name] = dense.reshape(-1).view(torch.uint8)
@@ -244,7 +235,7 @@ def _dense_on_cpu(tensor: Tensor, path: TreePath) -> Tensor:
     return dense
 
 
-def _rebuild(node: Any, tensors: Mapping[str, Tensor]) -> Any:
+def _rebuild(node: Any, tensors: Mapping[str, Any]) -> Any:
     match node:
         case None | bool() | int() | float() | str():
             return node

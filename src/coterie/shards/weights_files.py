@@ -1,0 +1,224 @@
+"""Reads and writes safetensors files one tensor at a time.
+
+The safetensors library maps whole files, and mapped pages count towards a process's memory limit.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import tempfile
+import threading
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from coterie.errors import CheckpointError
+
+BLOCK_BYTES = 4 << 20
+MAX_HEADER_BYTES = 100_000_000  # the limit of the format
+METADATA_KEY = "__metadata__"
+DTYPES = {
+    "BOOL": torch.bool,
+    "U8": torch.uint8,
+    "I8": torch.int8,
+    "I16": torch.int16,
+    "I32": torch.int32,
+    "I64": torch.int64,
+    "F16": torch.float16,
+    "BF16": torch.bfloat16,
+    "F32": torch.float32,
+    "F64": torch.float64,
+    "C64": torch.complex64,
+}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+
+class TensorInfo(NamedTuple):
+    """The type and shape of a stored tensor."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of its values."""
+        return math.prod(self.shape) * self.dtype.itemsize
+
+
+class StoredTensors(Protocol):
+    """Named tensors that take no memory until they are read."""
+
+    @property
+    def index(self) -> Mapping[str, TensorInfo]:
+        """The type and shape of every tensor."""
+
+    def read(self, name: str, rows: slice | None = None) -> Tensor:
+        """Return a copy of a tensor, or of consecutive rows of it, on the CPU."""
+
+
+class ByteSource(Protocol):
+    """Bytes that can be read at any position."""
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        """Fill the buffer with the bytes from `start` on."""
+
+
+class LocalFile:
+    """An open file that threads can share. It stays readable when its path is replaced."""
+
+    def __init__(self, file: io.BufferedIOBase, name: str) -> None:
+        self._file, self._name, self._lock = file, name, threading.Lock()
+        weakref.finalize(self, file.close)
+
+    def __str__(self) -> str:
+        return self._name
+
+    @classmethod
+    def open(cls, path: Path) -> LocalFile:
+        """Open a file for reading."""
+        return cls(path.open("rb"), str(path))
+
+    @classmethod
+    def temporary(cls, folder: Path) -> LocalFile:
+        """Create an unnamed file on the disk of `folder`, which is deleted with this object."""
+        return cls(tempfile.TemporaryFile(dir=folder), f"A temporary file in {folder}")
+
+    def read_into(self, start: int, buffer: memoryview) -> None:
+        """Fill the buffer with the bytes from `start` on."""
+        with self._lock:
+            self._file.seek(start)
+            if self._file.readinto(buffer) != len(buffer):
+                raise CheckpointError(f"{self} is truncated. Copy or download it again.")
+
+    def append(self, tensor: Tensor) -> TensorPlace:
+        """Write a tensor at the end of the file."""
+        with self._lock:
+            start = self._file.seek(0, io.SEEK_END)
+            self._file.write(bytes_of(tensor))
+            self._file.flush()
+        return TensorPlace(TensorInfo(tensor.dtype, tuple(tensor.shape)), self, start)
+
+
+class TensorPlace(NamedTuple):
+    """The position of a tensor's values in a file."""
+
+    info: TensorInfo
+    file: ByteSource
+    start: int
+
+    def read(self, rows: slice | None = None) -> Tensor:
+        """Return a copy of the tensor, or of consecutive rows of it."""
+        (dtype, shape), start = self.info, self.start
+        if rows is not None:
+            chosen = range(shape[0])[rows]
+            assert chosen.step == 1
+            start += chosen.start * TensorInfo(dtype, shape[1:]).num_bytes
+            shape = (len(chosen), *shape[1:])
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        if tensor.numel():
+            self.file.read_into(start, bytes_of(tensor))
+        return tensor
+
+    def blocks(self, block_bytes: int = BLOCK_BYTES) -> Iterator[memoryview]:
+        """Yield the tensor's bytes in order."""
+        for offset in range(0, self.info.num_bytes, block_bytes):
+            block = memoryview(bytearray(min(block_bytes, self.info.num_bytes - offset)))
+            self.file.read_into(self.start + offset, block)
+            yield block
+
+
+@dataclass(frozen=True)
+class TensorFiles:
+    """Tensors in any number of files. `len` and `blocks` describe them as one safetensors file."""
+
+    places: Mapping[str, TensorPlace]
+    metadata: Mapping[str, str] = field(default_factory=dict)
+
+    @classmethod
+    def open(cls, paths: Iterable[Path]) -> TensorFiles:
+        """Open safetensors files, and read only their headers."""
+        return cls.joined([cls.parse(LocalFile.open(path)) for path in paths])
+
+    @classmethod
+    def joined(cls, files: list[TensorFiles]) -> TensorFiles:
+        """Combine the tensors and the metadata of several files."""
+        return cls(
+            {name: place for file in files for name, place in file.places.items()},
+            {key: value for file in files for key, value in file.metadata.items()},
+        )
+
+    @classmethod
+    def parse(cls, file: ByteSource) -> TensorFiles:
+        """Read the header of a safetensors file. Raise CheckpointError if it is invalid."""
+        file.read_into(0, length := memoryview(bytearray(8)))
+        try:
+            if not 0 < (header_bytes := int.from_bytes(length, "little")) <= MAX_HEADER_BYTES:
+                raise ValueError("it has no header")
+            file.read_into(8, header := memoryview(bytearray(header_bytes)))
+            entries, places = json.loads(bytes(header)), {}
+            metadata = dict(entries.pop(METADATA_KEY, None) or {})
+            for name, entry in entries.items():
+                if entry["dtype"] not in DTYPES:
+                    raise ValueError(f"{name} has the unsupported type {entry['dtype']}")
+                info = TensorInfo(DTYPES[entry["dtype"]], tuple(map(int, entry["shape"])))
+                start, stop = map(int, entry["data_offsets"])
+                if min((start, *info.shape)) < 0 or stop - start != info.num_bytes:
+                    raise ValueError(f"the size of {name} does not match its shape")
+                places[name] = TensorPlace(info, file, 8 + header_bytes + start)
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise CheckpointError(
+                f"{file} cannot be read as a safetensors file ({error!s:.200}). Use an undamaged "
+                "file with weights of 16 or 32 bits."
+            ) from error
+        return cls(places, metadata)
+
+    @cached_property
+    def index(self) -> Mapping[str, TensorInfo]:
+        """The type and shape of every tensor."""
+        return {name: place.info for name, place in self.places.items()}
+
+    def read(self, name: str, rows: slice | None = None) -> Tensor:
+        """Return a copy of a tensor, or of consecutive rows of it, on the CPU."""
+        return self.places[name].read(rows)
+
+    def __len__(self) -> int:
+        header, _ = file_header(self.index, self.metadata)
+        return len(header) + sum(info.num_bytes for info in self.index.values())
+
+    def blocks(self) -> Iterator[bytes | memoryview]:
+        """Yield the bytes of one safetensors file that holds all the tensors."""
+        header, names = file_header(self.index, self.metadata)
+        yield header
+        for name in names:
+            yield from self.places[name].blocks()
+
+
+def file_header(
+    index: Mapping[str, TensorInfo], metadata: Mapping[str, str]
+) -> tuple[bytes, list[str]]:
+    """Return the header of a safetensors file, and the order in which the values must follow.
+
+    Wide types come first, so that every tensor is aligned.
+    """
+    names = sorted(index, key=lambda name: (-index[name].dtype.itemsize, name))
+    entries: dict[str, object] = {METADATA_KEY: dict(metadata)} if metadata else {}
+    stop = 0
+    for name in names:
+        (dtype, shape), start, stop = index[name], stop, stop + index[name].num_bytes
+        entries[name] = {"dtype": DTYPE_NAMES[dtype], "shape": shape, "data_offsets": [start, stop]}
+    header = json.dumps(entries, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header, names
+
+
+def bytes_of(values: Tensor) -> memoryview:
+    """Return a tensor's bytes in row-major order, without a copy if it is contiguous on the CPU."""
+    return values.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
