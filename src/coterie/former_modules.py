@@ -145,7 +145,7 @@ FORMER = {
     "serving.predictions": ".answers",
     "serving.replicas.invitation": "engines.joined_replicas",
     "serving.replicas.pool": ".routing",
-    "serving.replicas.processes": "engines.processes.replica_processes",
+    "stages.processes": "engines.processes.replica_processes serving.replicas.processes",
     "serving.replicas.service": "engines.serve",
     "serving.stages.outline": ".weights",
     "serving.stages.pipeline": ".remote_stage .staged_model",

@@ -119,3 +119,13 @@ class SplitPlan:
     cache_tokens: int = 0  # that each pipeline of a server can cache
     break_even_bytes_per_s: float = 0.0  # below which a link is the bottleneck
     is_link_bound: bool = False
+
+    @property
+    def stages(self) -> tuple[PlannedStage, ...]:
+        """The stages of all pipelines."""
+        return tuple(stage for pipeline in self.pipelines for stage in pipeline)
+
+
+def max_in_flight(num_later_stages: int) -> int:
+    """Return the micro-batches that a stage may keep: those of 1F1B, and one to hide transfers."""
+    return num_later_stages + 2 if num_later_stages else 1

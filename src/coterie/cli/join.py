@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import os
 import signal
 import socket
 import sys
@@ -16,9 +17,10 @@ import typer
 
 from coterie.cli.containers import is_listening, wait_until
 from coterie.cli.option_groups import expand_options
-from coterie.cli.output import DEFAULT_RUNS_FOLDER, RunsFolder, command_output
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
+from coterie.machine.memory_limit import limit_environment
 from coterie.machine.torch_import import import_torch
 
 if TYPE_CHECKING:
@@ -98,6 +100,7 @@ class LendOptions(GuestOptions):
             "account can do.",
         ),
     ] = False
+    memory: Memory = None
 
 
 @expand_options(LendOptions)
@@ -121,6 +124,7 @@ def join(
     """
     with command_output(as_json=False):
         parse_join_address(endpoint)
+        os.environ.update(limit_environment(options.memory))
         if options.data is not None or options.edge:
             if options.accept_code or name:
                 raise JobError(_NOT_FOR_GUESTS)
@@ -146,9 +150,12 @@ def join(
 
 
 def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:
-    """Run a replica for the server that this machine has joined."""
+    """Hold a shard of a split model, or run a replica for the server that this machine joined."""
     from coterie.config.installed import require_package
+    from coterie.launch.stage_agent import run_stage_agent
 
+    if offer.get("holds_shard"):
+        return run_stage_agent(offer, root, key, name, forwarder)
     for package in ("orjson", "prometheus_client"):
         require_package(package, "a server's replica")
     from coterie.serving.replicas.joined import run_joined_replica

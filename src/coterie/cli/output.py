@@ -63,6 +63,14 @@ Overrides = Annotated[
     ),
 ]
 
+Memory = Annotated[
+    str | None,
+    typer.Option(
+        metavar="2GB",
+        help="The memory that each agent may use, such as `2GB` or `2Gi`. By default, the agents "
+        "on a device divide its free memory.",
+    ),
+]
 Epochs = Annotated[
     float | None,
     typer.Option(

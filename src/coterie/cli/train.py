@@ -29,6 +29,7 @@ from coterie.cli.output import (
     EngineOverrides,
     Epochs,
     JobFile,
+    Memory,
     Overrides,
     RunsFolder,
     WriteOutput,
@@ -62,7 +63,12 @@ ResumeFromOption = Annotated[
 ]
 
 
-JOB_KEYS = {"epochs": "until.epochs", "agents": "agents.local", "speeds": "agents.speeds"}
+JOB_KEYS = {
+    "epochs": "until.epochs",
+    "agents": "agents.local",
+    "speeds": "agents.speeds",
+    "memory": "agents.memory",
+}
 
 
 @dataclass(frozen=True)
@@ -103,6 +109,7 @@ class LearnOptions:
         typer.Option(help="The random seed for the initial weights and the order of samples."),
     ] = None
     dashboard: WithDashboard = False
+    memory: Memory = None
 
     def overrides(self) -> list[str]:
         """Return the given options as `key=value` overrides."""
@@ -113,7 +120,7 @@ class LearnOptions:
             values["speeds"] = _parse_speeds(self.speeds)
             if self.agents is None:
                 values["agents"] = len(values["speeds"])
-        order = ("epochs", "speeds", "agents", "strategy", "name", "seed")
+        order = ("epochs", "speeds", "agents", "memory", "strategy", "name", "seed")
         return [
             f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
             for name in order

@@ -25,6 +25,7 @@ from pydantic_core import CoreSchema
 from coterie.config.validation import quoted_value
 from coterie.config.yaml_io import YesNoWord
 from coterie.errors import JobError
+from coterie.machine.memory_limit import parse_size
 
 _YES_NO = {"yes": True, "on": True, "no": False, "off": False}
 
@@ -33,6 +34,9 @@ Flag = Annotated[
     bool, Field(strict=True), BeforeValidator(lambda found: _YES_NO.get(str(found).lower(), found))
 ]
 """true or false, also written yes, no, on and off."""
+
+Size = Annotated[int, BeforeValidator(parse_size, json_schema_input_type=int | str)]
+"""A number of bytes, also written like 2GB or 2Gi."""
 
 SLUG = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")  # a name that is safe as a file name
 NAME_RULE = "Use at most 64 letters, digits, '-' and '_', and begin with a letter or digit."

@@ -27,6 +27,7 @@ from coterie.config.fields import (
     Flag,
     JobSection,
     Positive,
+    Size,
     with_short_form,
 )
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
@@ -157,6 +158,9 @@ class Agents(JobSection):
     starts."""
     spares: NonNegativeInt = 0
     """The number of extra processes on this machine that stand by to replace failed agents."""
+    memory: Size | None = None
+    """The memory that each agent on this machine may use, such as `2GB` or `2Gi`. By default, the
+    agents on a device divide its free memory."""
     use_all: Flag = False
     """Whether slow agents take part even if the others would train faster without them."""
     ship: Flag = False

@@ -69,6 +69,12 @@ class LanguageModelSpec(JobSection):
     precision: Literal["auto", "float32", "bfloat16"] = "auto"
     """The precision of the computation. With `auto`, each agent measures which is faster on its
     device. Trained weights are always kept in float32."""
+    stages: Annotated[int, Field(strict=True, ge=1)] | None = None
+    """The number of agents among which the model's layers are split. By default, a model is split
+    only if it does not fit into the memory of one agent."""
+    bits: Literal[32, 16, 8, 4] | None = None
+    """The bits in which each frozen weight is stored. 8 and 4 save memory, but change the model's
+    outputs. By default, weights keep the precision of the model's files."""
     max_grad_norm: Positive | None = 1.0
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     trust_remote_code: Flag = False

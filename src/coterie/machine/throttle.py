@@ -11,7 +11,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +28,7 @@ MAX_PERIOD_US = 1_000_000
 
 CLOSE_TIMEOUT_S = 2.0
 CLOSE_POLL_S = 0.005
+THROTTLED_FRACTION = 0.5  # the share of the machine's cores that all throttled agents get
 PROBE_CORES = 0.01
 PERIOD_S = 0.005  # short, as a member may have to wait for a period when it synchronises
 
@@ -129,6 +130,11 @@ class CgroupThrottle:
 
 # An engine applies a throttle to an agent's process, and passes `duty` to the agent for its pauses.
 Throttle = RestThrottle | CgroupThrottle
+
+
+def core_quotas(speeds: Sequence[float]) -> list[float]:
+    """Return the cores of agents that are throttled to these relative speeds."""
+    return [THROTTLED_FRACTION * granted_cores() * speed / sum(speeds) for speed in speeds]
 
 
 def make_throttles(

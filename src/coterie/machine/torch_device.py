@@ -7,8 +7,10 @@ import re
 import time
 from contextlib import AbstractContextManager
 
+import psutil
 import torch
 
+from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
 from coterie.machine.resources import memory_available_bytes
 
 
@@ -18,12 +20,36 @@ def best_device() -> str:
 
 
 def free_bytes(device: str) -> int:
-    """Return the free memory of a device.
+    """Return the memory of a device that this process may still take, within `--memory`.
 
     >>> free_bytes("cpu") > 0
     True
     """
-    return torch.cuda.mem_get_info()[0] if device == "cuda" else memory_available_bytes()
+    free, limit = device_free_bytes(device), own_limit_bytes()
+    return free if limit is None else min(free, max(0, limit - used_bytes(device)))
+
+
+def device_free_bytes(device: str) -> int:
+    """Return the memory of a device that no process uses."""
+    return torch.cuda.mem_get_info()[0] if device.startswith("cuda") else memory_available_bytes()
+
+
+def used_bytes(device: str) -> int:
+    """Return the memory of a device that this process uses."""
+    return (
+        torch.cuda.memory_reserved(device)
+        if device.startswith("cuda")
+        else psutil.Process().memory_info().rss
+    )
+
+
+def peak_bytes(device: str) -> int:
+    """Return the most memory of a device that this process has used."""
+    return (
+        torch.cuda.max_memory_reserved(device)
+        if device.startswith("cuda")
+        else peak_resident_bytes()
+    )
 
 
 def device_id(device: str) -> str:

@@ -28,12 +28,19 @@ from coterie.machine.child_process import (
     kill_and_wait,
     last_log_line,
 )
+from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
-from coterie.machine.throttle import DutyCycle, Throttle, make_throttles, remove_orphan_groups
+from coterie.machine.throttle import THROTTLED_FRACTION as THROTTLED_FRACTION
+from coterie.machine.throttle import (
+    DutyCycle,
+    Throttle,
+    core_quotas,
+    make_throttles,
+    remove_orphan_groups,
+)
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.messages import SERVER
 
-THROTTLED_FRACTION = 0.5  # the share of the machine's cores that all throttled agents get
 # torch looks up the name of each address that it connects to; a slow DNS would delay each group.
 FAST_DNS_ENV = {"RES_OPTIONS": "timeout:1 attempts:1"}
 NO_PID = 0  # no process has this number
@@ -107,10 +114,7 @@ class LocalAgents(AgentSupervisor):
 
     def _core_quotas(self, num_agents: int) -> list[float | None]:
         speeds = self.job.agents.speeds
-        if speeds is None:
-            return [None] * num_agents
-        usable_cores = THROTTLED_FRACTION * granted_cores()
-        return [usable_cores * speed / sum(speeds) for speed in speeds]
+        return [None] * num_agents if speeds is None else [*core_quotas(speeds)]
 
     def _num_threads(self) -> int:
         """Return each agent's threads. Throttled agents get one, as waiting uses up quota."""
@@ -139,6 +143,7 @@ class LocalAgents(AgentSupervisor):
         with self._log_path(log_name).open("ab") as log:
             # With one hash seed, a set of labels or words has the same order on every agent.
             env = {"PYTHONHASHSEED": "0", **os.environ, **FAST_DNS_ENV, **extra_env}
+            env |= limit_environment(self.job.agents.memory)
             return subprocess.Popen(command, env=env, stdin=stdin, stdout=log, stderr=log)
 
     def _log_path(self, name: str) -> Path:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
-import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -17,10 +15,9 @@ from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.source import Source
-from coterie.transport.control.channel import ControlServer
-from coterie.transport.control.encoding import BadMessage
+from coterie.stages.admission import ReplicaAdmission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
+from coterie.transport.control.messages import Welcome
 from coterie.transport.data.calls import CallLost, CallServer
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -79,55 +76,6 @@ class Invitation:
         admission = ReplicaAdmission(self.listen, keys, welcome, address, is_taken)
         self.on_open(admission.endpoint, keys.join_key)
         return admission
-
-
-class ReplicaAdmission:
-    """Listens for joining machines in a thread, and admits those that have the key."""
-
-    def __init__(
-        self,
-        listen: str,
-        keys: CoordinatorKeys,
-        welcome: Welcome,
-        call_address: str,
-        is_taken: Callable[[str], bool],
-    ) -> None:
-        self._control = ControlServer(listen, keys)
-        self._control.port_forwarder.forward_to_server(call_address)
-        self.endpoint = self._control.endpoint
-        self._welcome, self._is_taken = welcome, is_taken
-        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
-        self._thread = threading.Thread(target=self._run, name="admission", daemon=True)
-        self._thread.start()
-
-    def close(self) -> None:
-        """Stop admitting machines, and close the port."""
-        self._wakeup_writer.close()
-        self._thread.join()
-        self._control.close()
-        self._wakeup_reader.close()
-
-    def _run(self) -> None:
-        is_open = True
-        while is_open:
-            self._control.wait(POLL_S, self._wakeup_reader)
-            while (received := self._control.receive()) is not None:
-                self._on_message(*received)
-            is_open = self._wakeup_writer.fileno() >= 0
-
-    def _on_message(self, identity: bytes, message: Any) -> None:
-        if isinstance(message, BadMessage):
-            self._control.refuse(identity, str(message))
-        elif isinstance(message, Hello):
-            if self._is_taken(message.name):
-                reason = (
-                    f"The server already has a replica named {message.name}. Choose another --name."
-                )
-                self._control.refuse(identity, reason)
-            else:
-                self._control.send(identity, self._welcome)
-        elif not isinstance(message, Goodbye):
-            self._control.send(identity, WhoAreYou())
 
 
 @dataclass

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,13 +11,12 @@ import orjson
 from uvicorn.loops.auto import auto_loop_factory
 
 from coterie.errors import CoterieError
-from coterie.machine.parent_process import die_with_parent
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.descriptions import can_chat
 from coterie.serving.http.events import EMIT
 from coterie.serving.http.response import GENERATION_PATHS, JSON, Message, Response
 from coterie.serving.replicas.wire import Frames, Request, response_frames
-from coterie.transport.control.keys import JoinKey
+from coterie.stages.processes import read_parent as read_parent
 from coterie.transport.data.calls import CallAnswerer, send_part
 
 LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error responses
@@ -54,19 +51,6 @@ async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
             yield on_hang
     except TimeoutError:
         raise CoterieError("This replica has ended because its model hangs.") from None
-
-
-def read_parent() -> tuple[str, JoinKey]:
-    """Read the parent's process ID, address and key from standard input.
-
-    From then on, this process exits together with its parent, and ignores SIGINT and SIGTERM.
-    """
-    for number in (signal.SIGINT, signal.SIGTERM):
-        # The front needs this replica to finish its requests.
-        signal.signal(number, signal.SIG_IGN)
-    pid, address, key = sys.stdin.readline().split()
-    die_with_parent(int(pid))
-    return address, JoinKey.parse(key)
 
 
 async def respond(

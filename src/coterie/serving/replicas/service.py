@@ -12,7 +12,7 @@ import orjson
 
 from coterie.serving.replicas.invitation import Invitation, WeightsSender
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.processes import ReplicaProcesses, parent_line, share_machine
+from coterie.stages.processes import ReplicaProcesses, parent_line, share_machine
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import Buffers, CallServer

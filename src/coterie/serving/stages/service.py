@@ -16,9 +16,9 @@ from coterie.serving.http.app import Limits
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.processes import ReplicaProcesses, parent_line, share_machine
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.pipeline import Pipeline, RemoteStage, StageFailed, with_batching
+from coterie.stages.processes import ReplicaProcesses, parent_line, share_machine
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import CallLost, CallServer

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from coterie.errors import JobError
-from coterie.serving.replicas import processes as replica_processes
-from coterie.serving.replicas.processes import ReplicaProcesses, share_machine
+from coterie.stages import processes as replica_processes
+from coterie.stages.processes import ReplicaProcesses, share_machine
 
 
 def run(monkeypatch, has_served, num_ends):

@@ -1,9 +1,11 @@
-"""Runs replicas as local processes, and restarts them when they exit."""
+"""Runs replicas and stages as local processes, and restarts them when they exit."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import signal
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -11,6 +13,7 @@ from dataclasses import dataclass
 
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import RestartCounter, describe_exit
+from coterie.machine.parent_process import die_with_parent
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
 from coterie.transport.control.keys import JoinKey
 
@@ -31,11 +34,24 @@ def parent_line(address: str, key: JoinKey) -> bytes:
     return f"{os.getpid()} {address} {key.text()}\n".encode()
 
 
+def read_parent() -> tuple[str, JoinKey]:
+    """Read the parent's process ID, address and key from standard input.
+
+    From then on, this process exits together with its parent, and ignores SIGINT and SIGTERM.
+    """
+    for number in (signal.SIGINT, signal.SIGTERM):
+        # The front needs this replica to finish its requests.
+        signal.signal(number, signal.SIG_IGN)
+    pid, address, key = sys.stdin.readline().split()
+    die_with_parent(int(pid))
+    return address, JoinKey.parse(key)
+
+
 def share_machine(
     commands: Mapping[str, Sequence[str]], standard_input: bytes
 ) -> dict[str, ReplicaCommand]:
     """Give each process an equal share of the CPU cores, and a GPU if there are any."""
-    gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // len(commands))
+    gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // max(1, len(commands)))
     shared = {}
     for index, (name, arguments) in enumerate(commands.items()):
         environment = {"OMP_NUM_THREADS": str(num_threads)}
@@ -56,6 +72,7 @@ class ReplicaProcesses:
     commands: Mapping[str, ReplicaCommand]
     report: Callable[[str, str], object]
     has_served: Callable[[], bool]
+    restarts: bool = True
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Future[list[None]]]:
@@ -74,11 +91,14 @@ class ReplicaProcesses:
         while True:
             exit_code = await _run(command)
             can_restart = starts.record_exit(time.monotonic()) and exit_code != EXIT_REFUSED
-            if not can_restart and not self.has_served():
+            if not (can_restart and self.restarts) and not self.has_served():
                 raise JobError(
                     f"{name} {describe_exit(exit_code)} before it could open the model. See its "
                     "output above for the reason."
                 )
+            if not self.restarts:
+                self.report(name, describe_exit(exit_code))
+                return
             pause_s = restart_pause_s(starts.num_starts)
             again = f"in {pause_s:g} s" if pause_s else "now"
             self.report(name, f"{describe_exit(exit_code)}; restarting it {again}")

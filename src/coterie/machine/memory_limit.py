@@ -1,0 +1,79 @@
+"""The memory limit that `--memory` sets for an agent, and the memory that a process has used."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+from contextlib import suppress
+
+import psutil
+
+from coterie.errors import JobError
+from coterie.machine.resources import (
+    MEMORY_FRACTION,
+    ROOT,
+    gpus,
+    memory_available_bytes,
+    read_text,
+    visible_gpus,
+)
+
+LIMIT_VARIABLE = "COTERIE_MEMORY_BYTES"
+MIN_BYTES = 10**6  # A smaller number lacks its unit.
+_SIZE = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([kmgt])(i?))?b?")
+
+
+def parse_size(size: object) -> int:
+    """Return a memory size in bytes, or raise JobError if it is invalid.
+
+    >>> parse_size("2GB"), parse_size("2Gi"), parse_size("1.5 gb"), parse_size("512MiB")
+    (2000000000, 2147483648, 1500000000, 536870912)
+    """
+    if found := _SIZE.fullmatch(str(size).strip().lower()):
+        number, prefix, binary = found.groups(" ")
+        num_bytes = float(number) * (1024 if binary == "i" else 1000) ** " kmgt".index(prefix)
+        if num_bytes >= MIN_BYTES:
+            return int(round(num_bytes, 0))
+    raise JobError(f"{size!r:.40} is not a valid amount of memory. Write it like 2GB or 512Mi.")
+
+
+def limit_environment(size: int | str | None) -> dict[str, str]:
+    """Return the environment variables that give a process this memory limit."""
+    return {} if size is None else {LIMIT_VARIABLE: str(parse_size(size))}
+
+
+def own_limit_bytes() -> int | None:
+    """Return the memory limit of this process, if it has one."""
+    size = os.environ.get(LIMIT_VARIABLE)
+    return parse_size(size) if size else None
+
+
+def agent_memory_bytes(limit: int | None, num_agents: int) -> int:
+    """Return the memory of each agent that this machine would start, without importing torch."""
+    num_gpus = len(visible_gpus())
+    sizes = [gpu.memory_bytes for gpu in gpus() if gpu.memory_bytes] if num_gpus else []
+    num_sharing = -(-num_agents // num_gpus) if sizes else num_agents
+    return share_bytes(limit, min(sizes) if sizes else memory_available_bytes(), num_sharing)
+
+
+def share_bytes(limit: int | None, free_bytes: int, num_sharing: int) -> int:
+    """Return an agent's part of a device. Without a limit, some memory is left to other programs.
+
+    >>> share_bytes(None, 1000, 2), share_bytes(450, 1000, 2), share_bytes(900, 1000, 2)
+    (400, 450, 500)
+    """
+    part = free_bytes // max(1, num_sharing)
+    return int(MEMORY_FRACTION * part) if limit is None else min(limit, part)
+
+
+def peak_resident_bytes() -> int:
+    """Return the peak resident memory of this process, or the current one if that is unknown."""
+    found = re.search(r"^VmHWM:\s*(\d+) kB", read_text(ROOT / "proc/self/status"), re.M)
+    return int(found[1]) * 1024 if found else psutil.Process().memory_info().rss
+
+
+def release_freed_memory() -> None:
+    """Return freed memory to the system, which the GNU C library would otherwise keep."""
+    with suppress(AttributeError, OSError, TypeError):  # another C library
+        ctypes.CDLL(None).malloc_trim(0)

@@ -1,0 +1,112 @@
+"""Predicts the peak memory of a stage.
+
+All possible shards are computed at once. A matrix with the suffix _SS has the value of the blocks
+from `start` up to `stop` at `[start, stop]`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.model_split import Generation, ModelSize, Training
+
+Matrix = NDArray[np.float64]
+Work = Training | Generation
+
+VALUE_BYTES = 4  # Stages compute in float32.
+WEIGHT_BYTES = {32: 4.0, 16: 2.0, 8: 1.0625, 4: 0.5625}  # with the scales of quantised weights
+PROCESS_BYTES = 450_000_000  # after importing torch and transformers
+RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
+LOSS_TOKENS = 64  # whose logits exist at once
+SAFETY_FACTOR = 1.04
+
+
+@dataclass(frozen=True)
+class Shards:
+    """All shards of a model, either with its ends or without them."""
+
+    size: ModelSize
+    has_ends: bool
+
+    def total(self, field: str, ends_factor: float = 1.0) -> Matrix:
+        """Sum a field of `PartSize` over each shard."""
+        sums = np.cumsum([0.0, *(getattr(block, field) for block in self.size.blocks)])
+        ends = self.has_ends * ends_factor * float(getattr(self.size.ends, field))
+        return np.asarray(np.maximum(0.0, sums[None, :] - sums[:, None]) + ends)
+
+    def largest(self, field: str) -> float:
+        """Return the largest value of a field of `PartSize` that a shard can contain."""
+        parts = (*self.size.blocks, self.size.ends) if self.has_ends else self.size.blocks
+        return max(float(getattr(part, field)) for part in parts)
+
+    @property
+    def num_blocks(self) -> Matrix:
+        """The number of blocks in each shard, which is negative below the diagonal."""
+        edges = np.arange(len(self.size.blocks) + 1.0)
+        return edges[None, :] - edges[:, None]
+
+
+@dataclass(frozen=True)
+class StageMode:
+    """How a stage stores its weights and activations."""
+
+    bits: int
+    recomputes: bool = False
+    num_tokens: int = 0  # in a micro-batch
+    num_in_flight: int = 1
+
+
+def weight_bytes(shards: Shards, bits: int) -> Matrix:
+    """Return the size of the weights. Embeddings and the head are not quantised."""
+    ends_factor = WEIGHT_BYTES[max(bits, 16)] / WEIGHT_BYTES[bits]
+    return WEIGHT_BYTES[bits] * shards.total("params", ends_factor)
+
+
+def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
+    """Return the peak memory that a stage needs in addition to its idle process."""
+    held_SS = RUNTIME_BYTES + weight_bytes(shards, mode.bits)
+    if isinstance(work, Training):
+        values_SS = _state_values(shards, work) + _activation_values(shards, mode)
+    else:
+        values_SS = work.context_tokens * shards.total("cache_values")
+        values_SS += work.batch_tokens * shards.largest("saved_values")
+        if shards.has_ends and mode.bits == 16:  # A tied head is packed beside the embeddings.
+            both_params = 2 * shards.size.vocabulary_size * shards.size.hidden_size
+            held_SS += WEIGHT_BYTES[16] * max(0, both_params - shards.size.ends.params)
+    return held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
+
+
+def _state_values(shards: Shards, work: Training) -> Matrix:
+    """Count the gradients, the optimizer's state, and the temporary values of its step."""
+    if not work.trains_all:
+        return (1 + work.optimizer_values) * shards.total("adapter_params")
+    temporary = 2 * shards.largest("largest_params")
+    return (1 + work.optimizer_values) * shards.total("params") + temporary
+
+
+def _activation_values(shards: Shards, mode: StageMode) -> Matrix:
+    size, block_values = shards.size, shards.largest("saved_values")
+    if mode.recomputes:
+        kept_SS = mode.num_in_flight * size.hidden_size * shards.num_blocks + block_values
+    else:
+        kept_SS = mode.num_in_flight * shards.total("saved_values")
+    logits = shards.has_ends * 3 * min(mode.num_tokens, LOSS_TOKENS) * size.vocabulary_size
+    return mode.num_tokens * (kept_SS + block_values / 2) + logits
+
+
+def fits_whole(size: ModelSize, work: Work, memory_bytes: int) -> bool:
+    """Return whether an agent can load the whole model with `from_pretrained` and use it.
+
+    Loading maps the model's files beside its float32 weights. Training all weights also keeps a
+    copy for synchronisation, and one of the whole state while it is saved.
+    """
+    mode, extra_bytes = StageMode(32), size.params * size.stored_bits / 8
+    if isinstance(work, Training):
+        mode = StageMode(32, True, work.longest_tokens)
+        if work.trains_all:
+            extra_bytes = VALUE_BYTES * size.params * (3 + work.optimizer_values)
+    needed_bytes = PROCESS_BYTES + stage_bytes(Shards(size, True), work, mode)[0, -1] + extra_bytes
+    return bool(SAFETY_FACTOR * needed_bytes <= memory_bytes)

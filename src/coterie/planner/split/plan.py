@@ -1,0 +1,265 @@
+"""Chooses among one machine, replicas, a split, and replicas of a split."""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from coterie.errors import JobError
+from coterie.model_split import (
+    Generation,
+    ModelSize,
+    PlannedStage,
+    SplitPlan,
+    StageMachine,
+    Training,
+    max_in_flight,
+)
+from coterie.planner.split.memory import (
+    PROCESS_BYTES,
+    SAFETY_FACTOR,
+    VALUE_BYTES,
+    Shards,
+    Work,
+)
+from coterie.planner.split.reasons import describe_shortage, explain_split
+from coterie.planner.split.stage_costs import StageCosts, best_shards
+
+Layout = tuple[tuple[StageMachine, ...], ...]  # the machines of each pipeline
+
+MAX_MACHINES = 32  # in one plan
+MICRO_TOKENS = (64, 128, 256, 512, 2048)
+CALL_S = 0.0005  # of a request and its response, without a link
+MIN_GAIN_PER_AGENT = 1.02
+MIN_GAIN_OF_CHANGE = 1.15  # Moving a cut costs the time to load weights.
+MAX_CACHED_CONTEXTS = 16
+SHORTAGE_STEP_BYTES = 10**7
+# The cuts minimise the sum of the stages' times to this power. A high power balances a pipeline,
+# whereas a power near 1 fills the fastest machine first, which suits a single request.
+TRAINING_POWER, GENERATION_POWER = 8.0, 1.1
+
+
+class NotEnoughMemory(JobError):
+    """The agents cannot hold the model, even together."""
+
+    def __init__(self, text: str, missing_bytes: int = 0) -> None:
+        super().__init__(text)
+        self.missing_bytes = missing_bytes
+
+
+def plan_split(
+    size: ModelSize,
+    work: Work,
+    machines: Sequence[StageMachine],
+    num_stages: int | None = None,
+    previous: SplitPlan | None = None,
+) -> SplitPlan:
+    """Return the fastest plan that fits into the machines' memory, with its reasons.
+
+    `num_stages` is lowered to the number of machines, so that a run survives the loss of one. The
+    `previous` plan is returned itself if it still fits and no other is clearly faster.
+
+    Raises:
+        NotEnoughMemory: If no plan fits.
+        JobError: If the model has too few blocks for `num_stages`.
+    """
+    if num_stages and num_stages > len(size.blocks) + 1:
+        raise JobError(
+            f"The model has only {len(size.blocks)} blocks, so it cannot be split into "
+            f"{num_stages} stages. Choose fewer stages."
+        )
+    num_stages = num_stages and min(num_stages, len(machines))
+    plans = list(_Search(size, work).plans(machines, num_stages, previous))
+    if not plans:
+        raise _shortage(size, work, machines, num_stages)
+    best = max(plans, key=lambda plan: plan.tokens_per_s / MIN_GAIN_PER_AGENT ** len(plan.stages))
+    if previous and num_stages in (None, len(previous.pipelines[0])):
+        memory_bytes = {machine.name: machine.memory_bytes for machine in machines}
+        fits = all(
+            stage.peak_bytes <= memory_bytes.get(stage.agent, 0) for stage in previous.stages
+        )
+        if fits and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s:
+            return previous
+    return replace(best, reasons=explain_split(best, plans, size, machines, bool(num_stages)))
+
+
+def _shortage(
+    size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
+) -> NotEnoughMemory:
+    """Find the memory that each machine would need in addition."""
+    known = machines or [StageMachine("", 0, PROCESS_BYTES, 1.0, 1.0)]
+
+    def fits(extra_bytes: int) -> bool:
+        larger = [replace(each, memory_bytes=each.memory_bytes + extra_bytes) for each in known]
+        return any(_Search(size, work).plans(larger, num_stages, None, max_replicas=1))
+
+    upper_bytes = 64 * SHORTAGE_STEP_BYTES
+    while not fits(upper_bytes):
+        upper_bytes *= 8
+    extras = range(0, upper_bytes + 1, SHORTAGE_STEP_BYTES)
+    extra_bytes = extras[bisect.bisect_left(extras, True, key=fits)]
+    missing_bytes = extra_bytes * (num_stages or len(known))
+    text = describe_shortage(work, len(machines), missing_bytes, extra_bytes, num_stages)
+    return NotEnoughMemory(text, missing_bytes)
+
+
+def _layouts(
+    machines: Sequence[StageMachine], num_stages: int, num_replicas: int, order: Sequence[str]
+) -> Iterator[Layout]:
+    """Arrange the fastest, the largest and the best connected machines as pipelines.
+
+    Agents keep their earlier `order`, so that they can reuse the layers that they have cached.
+    """
+    ranks = {name: rank for rank, name in enumerate(order)}
+    machines = sorted(machines, key=lambda each: (-each.flops_per_s, each.name not in ranks))
+    for quality in ("flops_per_s", "read_bytes_per_s", "memory_bytes", "link_bytes_per_s"):
+        ranked = sorted(machines, key=lambda each: -getattr(each, quality))
+        columns = [ranked[n * num_replicas : (n + 1) * num_replicas] for n in range(num_stages)]
+        best = columns[0]
+        columns.sort(key=lambda column: (ranks.get(column[0].name, -1), column[0].name))
+        yield tuple(zip(*columns, strict=True))
+        yield tuple(zip(*(each for each in columns if each is not best), best, strict=True))
+
+
+class _Search:
+    """Predicts the speed of every layout that is worth comparing."""
+
+    def __init__(self, size: ModelSize, work: Work) -> None:
+        self._size, self._work = size, work
+        self._costs = functools.lru_cache(maxsize=128)(self._compute_costs)
+
+    def plans(
+        self,
+        machines: Sequence[StageMachine],
+        num_stages: int | None,
+        previous: SplitPlan | None,
+        max_replicas: int = MAX_MACHINES,
+    ) -> Iterator[SplitPlan]:
+        work, num_machines = self._work, min(len(machines), max(MAX_MACHINES, num_stages or 0))
+        order = [stage.agent for stage in previous.stages] if previous else []
+        sizes = [1]
+        if isinstance(work, Training):
+            max_replicas = min(max_replicas, work.num_examples)
+            mean_tokens = math.ceil(work.step_tokens / work.num_examples)
+            sizes = sorted({min(max(n, mean_tokens), work.step_tokens) for n in (0, *MICRO_TOKENS)})
+        layouts = dict.fromkeys(
+            layout
+            for length in ([num_stages] if num_stages else range(1, num_machines + 1))
+            for num_replicas in range(1, min(max_replicas, num_machines // length) + 1)
+            for layout in _layouts(machines, length, num_replicas, order)
+        )
+        for num_tokens in sizes:
+            yield from filter(None, (self._plan(layout, num_tokens) for layout in layouts))
+
+    def _compute_costs(self, machine: StageMachine, num_later: int, num_tokens: int) -> StageCosts:
+        num_in_flight = 1
+        if isinstance(self._work, Training):
+            num_in_flight = min(max_in_flight(num_later), self._work.num_examples)
+        shards = Shards(self._size, has_ends=not num_later)
+        return StageCosts.of(machine, shards, self._work, num_tokens, num_in_flight)
+
+    def _plan(self, layout: Layout, num_tokens: int) -> SplitPlan | None:
+        work = self._work
+        costs = [
+            [self._costs(each, len(row) - 1 - n, num_tokens) for n, each in enumerate(row)]
+            for row in layout
+        ]
+        power = TRAINING_POWER if isinstance(work, Training) else GENERATION_POWER
+        seconds_PNSS = np.array([[each.seconds_SS for each in row] for row in costs])
+        shards = best_shards(list(seconds_PNSS.max(axis=0) ** power))
+        if shards is None:
+            return None
+        pipelines = tuple(tuple(map(StageCosts.stage, row, shards)) for row in costs)
+        seconds = [
+            [float(row[n, shard.start, shard.stop]) for n, shard in enumerate(shards)]
+            for row in seconds_PNSS
+        ]
+        plan = SplitPlan(pipelines, (), 0.0)
+        if isinstance(work, Training):
+            return self._with_training(
+                replace(plan, micro_tokens=num_tokens), work, layout, seconds
+            )
+        return self._with_generation(plan, work, layout, seconds)
+
+    def _with_training(
+        self, plan: SplitPlan, work: Training, layout: Layout, seconds: list[list[float]]
+    ) -> SplitPlan:
+        """Predict a step as one trip through the stages and a period per later micro-batch."""
+        # For each micro-batch, a stage sends an activation and a gradient, and receives the same.
+        sent_bytes = 2 * plan.micro_tokens * self._token_bytes(layout)
+        link_s = _transfer_s(layout, sent_bytes)
+        periods_s = [max(*row, link_s) for row in seconds]
+        trips_s = [
+            sum(row_s) + 2 * _trip_s(row, sent_bytes / 2)
+            for row, row_s in zip(layout, seconds, strict=True)
+        ]
+        num_micro = max(len(layout), math.ceil(work.step_tokens / plan.micro_tokens))
+        counts = np.ones(len(layout))
+        for _ in range(num_micro - len(layout)):
+            counts[np.argmin(counts * periods_s + trips_s)] += 1
+        step_s = float(max((counts - 1) * periods_s + trips_s))
+        if len(layout) > 1:
+            field = "params" if work.trains_all else "adapter_params"
+            gradient_bytes = VALUE_BYTES * Shards(self._size, True).total(field)[0, -1]
+            step_s += 2 * _transfer_s(layout, float(gradient_bytes) / len(layout[0]))
+        slowest_s = max(map(max, seconds))
+        return replace(
+            plan,
+            shares=tuple((counts / num_micro).tolist()),
+            tokens_per_s=work.step_tokens / step_s,
+            break_even_bytes_per_s=len(plan.stages) * sent_bytes / slowest_s,
+            is_link_bound=link_s > slowest_s,
+        )
+
+    def _with_generation(
+        self, plan: SplitPlan, work: Generation, layout: Layout, seconds: list[list[float]]
+    ) -> SplitPlan:
+        """Predict the speed with one client for each pipeline, and give spare memory to caches."""
+        token_bytes = self._token_bytes(layout)
+        trips_s = [_trip_s(row, token_bytes) for row in layout]
+        rates = [1 / (sum(row) + trip_s) for row, trip_s in zip(seconds, trips_s, strict=True)]
+        memory_bytes = {each.name: each.memory_bytes for row in layout for each in row}
+
+        def cache_bytes(stage: PlannedStage) -> int:
+            return VALUE_BYTES * sum(part.cache_values for part in self._size.parts(stage.shard))
+
+        spare_tokens = [
+            (memory_bytes[stage.agent] / SAFETY_FACTOR - stage.peak_bytes) / cache_bytes(stage)
+            for stage in plan.stages
+            if cache_bytes(stage)
+        ]
+        extra = int(min([(MAX_CACHED_CONTEXTS - 1) * work.context_tokens, *spare_tokens]))
+        pipelines = tuple(
+            tuple(replace(s, peak_bytes=s.peak_bytes + extra * cache_bytes(s)) for s in row)
+            for row in plan.pipelines
+        )
+        return SplitPlan(
+            pipelines,
+            shares=tuple(rate / sum(rates) for rate in rates),
+            tokens_per_s=sum(rates),
+            cache_tokens=work.context_tokens + extra,
+            break_even_bytes_per_s=2 * len(layout[0]) * token_bytes / sum(seconds[0]),
+            is_link_bound=trips_s[0] > sum(seconds[0]),
+        )
+
+    def _token_bytes(self, layout: Layout) -> int:
+        return VALUE_BYTES * self._size.hidden_size if len(layout[0]) > 1 else 0
+
+
+def _trip_s(machines: Sequence[StageMachine], num_bytes: float) -> float:
+    """Return the time in which a tensor travels from the coordinator to each stage and back."""
+    return sum(CALL_S + 2 * (m.latency_s + num_bytes / m.link_bytes_per_s) for m in machines)
+
+
+def _transfer_s(layout: Layout, num_bytes: float) -> float:
+    """Return the time in which every remote machine sends this many bytes to the coordinator.
+
+    The coordinator's own link is assumed to be as fast as the best link that was measured.
+    """
+    rates = [m.link_bytes_per_s for row in layout for m in row if m.link_bytes_per_s < math.inf]
+    return num_bytes * max(1 / min(rates), len(rates) / max(rates)) if rates else 0.0

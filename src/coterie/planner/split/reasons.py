@@ -1,0 +1,92 @@
+"""Explains how a model was split, or why it does not fit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from coterie.errors import format_size
+from coterie.model_split import ModelSize, PlannedStage, SplitPlan, StageMachine, Training
+from coterie.planner.split.memory import Work
+
+
+def describe_layout(plan: SplitPlan) -> str:
+    """Name the kind of a plan, such as "a split into 3 stages"."""
+    num_replicas, num_stages = len(plan.pipelines), len(plan.pipelines[0])
+    model = f"a split into {num_stages} stages" if num_stages > 1 else "the whole model"
+    if num_replicas > 1:
+        return f"{num_replicas} replicas of {model}"
+    return model if num_stages > 1 else f"{model} on one agent"
+
+
+def explain_split(
+    best: SplitPlan,
+    plans: Sequence[SplitPlan],
+    size: ModelSize,
+    machines: Sequence[StageMachine],
+    is_forced: bool,
+) -> tuple[str, ...]:
+    """Return the sentences that say why `best` was chosen among `plans`."""
+    unused = {machine.name: machine for machine in machines}
+    reasons = [f"The plan is {describe_layout(best)}, with a predicted {_speed(best)}."]
+    if is_forced:
+        reasons.append("The number of stages was given.")
+    elif all(len(plan.pipelines[0]) > 1 for plan in plans):
+        stored = format_size(size.params * size.stored_bits / 8, "GB")
+        reasons.append(f"No agent has the memory for the whole model, whose files take {stored}.")
+    reasons += _alternatives(best, plans)
+    reasons += [_describe_stage(stage, unused.pop(stage.agent)) for stage in best.stages]
+    if unused:
+        reasons.append(f"Adding {', '.join(unused):.200} would not make it faster.")
+    if mbit_per_s := best.break_even_bytes_per_s * 8 / 1e6:
+        reasons.append(
+            f"The coordinator's link becomes the bottleneck below {_number(mbit_per_s)} Mbit/s."
+        )
+    return tuple(reasons)
+
+
+def _alternatives(best: SplitPlan, plans: Sequence[SplitPlan]) -> Iterator[str]:
+    def kind(plan: SplitPlan) -> tuple[bool, bool]:
+        return len(plan.pipelines) > 1, len(plan.pipelines[0]) > 1
+
+    fastest = {kind(plan): plan for plan in sorted(plans, key=lambda plan: plan.tokens_per_s)}
+    for key, plan in sorted(fastest.items()):
+        if key != kind(best):
+            yield f"{describe_layout(plan).capitalize()} would reach {_speed(plan)}."
+
+
+def _describe_stage(stage: PlannedStage, machine: StageMachine) -> str:
+    first, last = stage.shard.start, stage.shard.stop - 1
+    blocks = f"block {first}" if first == last else f"blocks {first} to {last}"
+    parts = [blocks] * (first <= last) + ["the embeddings and the head"] * stage.shard.has_ends
+    recomputes = ", recomputes activations," if stage.recomputes else ""
+    peak, limit = format_size(stage.peak_bytes, "GB"), format_size(machine.memory_bytes, "GB")
+    return (
+        f"{stage.agent} holds {', '.join(parts)} in {stage.bits} bits{recomputes} and needs up to "
+        f"{peak} of its {limit}."
+    )
+
+
+def _speed(plan: SplitPlan) -> str:
+    return f"{_number(plan.tokens_per_s)} tokens/s"
+
+
+def _number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def describe_shortage(
+    work: Work, num_agents: int, missing_bytes: int, extra_bytes: int, num_stages: int | None
+) -> str:
+    """Say how much memory is missing, in total and on each agent, and what would help."""
+    missing = f"{format_size(missing_bytes, 'GB')} of memory is missing"
+    if not num_agents:
+        return f"No agent is connected, so {missing}. Add an agent."
+    remedies = ["Use more agents and --stages" if num_stages else "Add an agent"]
+    remedies.append(f"give each agent {format_size(extra_bytes, 'GB')} more")
+    if isinstance(work, Training) and work.trains_all:
+        remedies.append("train a LoRA adapter instead of all weights")
+    elif work.bits != 4:
+        remedies.append(f"quantise the weights with --bits {4 if work.bits == 8 else 8}")
+    agents = "one agent" if num_agents == 1 else f"{num_agents} agents"
+    advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
+    return f"The model does not fit on {agents}: {missing}. {advice}."

@@ -1,0 +1,100 @@
+"""Predicts the time of each possible shard on a machine, and finds the best places to cut."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
+
+from coterie.model_split import Generation, ModelSize, PlannedStage, Shard, StageMachine
+from coterie.planner.split.memory import (
+    SAFETY_FACTOR,
+    VALUE_BYTES,
+    WEIGHT_BYTES,
+    Matrix,
+    Shards,
+    StageMode,
+    Work,
+    stage_bytes,
+)
+
+EFFICIENCY = 0.8  # of a whole block, compared with its matrix products alone
+CONVERSION_BYTES = 8  # of memory traffic, to turn a stored weight into float32
+
+
+@dataclass(frozen=True)
+class StageCosts:
+    """The time and memory of every shard on one machine, in each mode (M)."""
+
+    machine: StageMachine
+    modes: Sequence[StageMode]
+    seconds_MSS: Matrix  # infinite where the shard does not fit
+    peak_bytes_MSS: Matrix
+
+    @classmethod
+    def of(
+        cls, machine: StageMachine, shards: Shards, work: Work, num_tokens: int, num_in_flight: int
+    ) -> StageCosts:
+        """Compute the costs of a micro-batch with `num_tokens`, or of one generated token."""
+        modes = _modes(shards.size, work, num_tokens, num_in_flight)
+        peaks = machine.base_bytes + np.stack([stage_bytes(shards, work, mode) for mode in modes])
+        seconds = np.stack([_seconds(machine, shards, work, mode, num_tokens) for mode in modes])
+        is_shard = shards.num_blocks >= (0 if shards.has_ends else 1)
+        fits = is_shard & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
+        return cls(machine, modes, np.where(fits, seconds, np.inf), peaks)
+
+    @property
+    def seconds_SS(self) -> Matrix:
+        """The time of each shard in the fastest mode that fits."""
+        return np.asarray(self.seconds_MSS.min(axis=0))
+
+    def stage(self, shard: Shard) -> PlannedStage:
+        """Place a shard on this machine, in the fastest mode that fits."""
+        best = int(self.seconds_MSS[:, shard.start, shard.stop].argmin())
+        mode, peak_bytes = self.modes[best], self.peak_bytes_MSS[best, shard.start, shard.stop]
+        return PlannedStage(self.machine.name, shard, mode.bits, mode.recomputes, int(peak_bytes))
+
+
+def _modes(size: ModelSize, work: Work, num_tokens: int, num_in_flight: int) -> list[StageMode]:
+    exact_bits = 16 if size.stored_bits <= 16 else 32
+    if isinstance(work, Generation):
+        return [StageMode(work.bits or exact_bits)]
+    choices = [32] if work.trains_all else [work.bits] if work.bits else sorted({exact_bits, 32})
+    most_tokens = max(num_tokens, work.longest_tokens)
+    return [
+        StageMode(bits, recomputes, most_tokens, num_in_flight)
+        for bits in choices
+        for recomputes in (False, True)
+    ]
+
+
+def _seconds(
+    machine: StageMachine, shards: Shards, work: Work, mode: StageMode, num_tokens: int
+) -> Matrix:
+    if isinstance(work, Generation):
+        traffic_bytes = WEIGHT_BYTES[mode.bits] + (mode.bits < 16) * CONVERSION_BYTES
+        read_s = traffic_bytes / machine.read_bytes_per_s
+        return shards.total("active_params") * max(read_s, 2 / machine.flops_per_s) / EFFICIENCY
+    num_passes = 2 + work.trains_all + mode.recomputes
+    flops_SS = 2 * num_tokens * shards.total("active_params", work.label_fraction)
+    traffic_SS = (VALUE_BYTES if mode.bits == 32 else CONVERSION_BYTES) * shards.total("params")
+    compute_s = flops_SS / (EFFICIENCY * machine.flops_per_s)
+    return num_passes * (compute_s + traffic_SS / machine.read_bytes_per_s)
+
+
+def best_shards(costs: Sequence[Matrix]) -> list[Shard] | None:
+    """Cut a model so that the sum of the stages' costs is least. Return None if it is infinite."""
+    total_S, starts = costs[0][0], []
+    for cost_SS in costs[1:]:
+        sums_SS = total_S[:, None] + cost_SS
+        total_S = sums_SS.min(axis=0)
+        starts.append(sums_SS.argmin(axis=0))
+    if np.isinf(total_S[-1]):
+        return None
+    edges = [len(total_S) - 1]
+    for start_S in reversed(starts):
+        edges.insert(0, int(start_S[edges[0]]))
+    spans = enumerate(pairwise([0, *edges]), start=1)
+    return [Shard(start, stop, number == len(costs)) for number, (start, stop) in spans]

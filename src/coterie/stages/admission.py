@@ -1,0 +1,64 @@
+"""Admits the machines that join a server or a split run with `coterie join`."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from coterie.transport.control.channel import ControlServer
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
+
+POLL_S = 1.0
+
+
+class ReplicaAdmission:
+    """Listens for joining machines in a thread, and admits those that have the key."""
+
+    def __init__(
+        self,
+        listen: str,
+        keys: CoordinatorKeys,
+        welcome: Welcome,
+        call_address: str,
+        is_taken: Callable[[str], bool],
+    ) -> None:
+        self._control = ControlServer(listen, keys)
+        self._control.port_forwarder.forward_to_server(call_address)
+        self.endpoint = self._control.endpoint
+        self._welcome, self._is_taken = welcome, is_taken
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._thread = threading.Thread(target=self._run, name="admission", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop admitting machines, and close the port."""
+        self._wakeup_writer.close()
+        self._thread.join()
+        self._control.close()
+        self._wakeup_reader.close()
+
+    def _run(self) -> None:
+        is_open = True
+        while is_open:
+            self._control.wait(POLL_S, self._wakeup_reader)
+            while (received := self._control.receive()) is not None:
+                self._on_message(*received)
+            is_open = self._wakeup_writer.fileno() >= 0
+
+    def _on_message(self, identity: bytes, message: Any) -> None:
+        if isinstance(message, BadMessage):
+            self._control.refuse(identity, str(message))
+        elif isinstance(message, Hello):
+            if self._is_taken(message.name):
+                reason = (
+                    f"The server already has a replica named {message.name}. Choose another --name."
+                )
+                self._control.refuse(identity, reason)
+            else:
+                self._control.send(identity, self._welcome)
+        elif not isinstance(message, Goodbye):
+            self._control.send(identity, WhoAreYou())

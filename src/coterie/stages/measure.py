@@ -1,0 +1,122 @@
+"""Measures an agent's memory and speed without a model, and turns the reports into machines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from statistics import fmean
+
+import torch
+
+from coterie.machine.memory_limit import release_freed_memory, share_bytes
+from coterie.machine.resources import granted_cores, machine_id
+from coterie.machine.torch_device import (
+    device_free_bytes,
+    device_id,
+    device_time_s,
+    peak_bytes,
+    used_bytes,
+)
+from coterie.model_split import StageMachine
+from coterie.stages.wire import Message
+from coterie.stages.worker import StageContext, command
+
+MEASURE_S = 0.4  # spans several periods of a CPU quota
+WEIGHT_SHAPE = (8, 1024, 2048)  # 67 MB, which exceeds most caches
+CPU_TOKENS, GPU_TOKENS = 128, 2048
+
+
+@dataclass(frozen=True)
+class AgentReport:
+    """What an agent has measured about itself, and the coordinator about its link."""
+
+    device: str  # identifies the machine too
+    cores: float
+    limit_bytes: int | None
+    used_bytes: int
+    free_bytes: int
+    flops_per_s: float
+    read_bytes_per_s: float
+    latency_s: float = 0.0
+    link_bytes_per_s: float = float("inf")
+
+
+class AgentService:
+    """The commands that every agent has."""
+
+    def __init__(self, context: StageContext) -> None:
+        self._context = context
+
+    @command
+    def ping(self, request: Message) -> Message:
+        """Send the request back, so that both directions of the link are measured."""
+        return request
+
+    @command
+    def memory(self, request: Message) -> Message:
+        """Report the current and the peak memory of this agent."""
+        device = self._context.device
+        return Message({"used_bytes": used_bytes(device), "peak_bytes": peak_bytes(device)})
+
+    @command
+    def measure(self, request: Message) -> Message:
+        """Respond with an `AgentReport`."""
+        device, duty = self._context.device, self._context.duty.fraction
+        flops_per_s, read_bytes_per_s = measure_speed(device)
+        release_freed_memory()
+        torch.cuda.empty_cache()
+        report = AgentReport(
+            device=f"{machine_id()} {device_id(device)}",
+            cores=duty * min(granted_cores(), torch.get_num_threads()),
+            limit_bytes=self._context.memory_bytes,
+            used_bytes=used_bytes(device),
+            free_bytes=device_free_bytes(device),
+            flops_per_s=duty * flops_per_s,
+            read_bytes_per_s=duty * read_bytes_per_s,
+        )
+        return Message(asdict(report))
+
+
+def measure_speed(device: str) -> tuple[float, float]:
+    """Return the operations per second on many tokens, and the bytes read per second on one."""
+    weights = torch.full(WEIGHT_SHAPE, 0.01, device=device)
+    num_tokens = CPU_TOKENS if device == "cpu" else GPU_TOKENS
+    inputs = torch.ones(num_tokens, WEIGHT_SHAPE[-1], device=device)
+    return (
+        2 * num_tokens * weights[0].numel() * _calls_per_s(lambda: inputs @ weights[0].T),
+        weights.nbytes * _calls_per_s(lambda: weights.flatten(0, 1) @ inputs[0]),
+    )
+
+
+def _calls_per_s(call: Callable[[], object]) -> float:
+    call()
+    num_calls, began_s = 0, device_time_s()
+    while not num_calls or device_time_s() < began_s + MEASURE_S:
+        call()
+        num_calls += 1
+    return num_calls / (device_time_s() - began_s)
+
+
+def describe_machine(
+    name: str, reports: Mapping[str, AgentReport], present: Sequence[str]
+) -> StageMachine:
+    """Describe one of the `present` agents, which divide the memory of the devices they share."""
+    own = reports[name]
+    on_device = {key: each for key, each in reports.items() if each.device == own.device}
+    sharing = [on_device[key] for key in present if key in on_device]
+    # An agent that came late saw less free memory, because the others held their shards.
+    total_bytes = max(each.free_bytes for each in on_device.values())
+    total_bytes += sum(each.used_bytes for each in sharing)
+    limits = [each.limit_bytes or total_bytes for each in sharing]
+    num_sharing = 1 if sum(limits) <= total_bytes else len(sharing)
+    # Differences among equal agents are noise, which would make the split uneven.
+    equal = [each for each in sharing if each.cores == own.cores]
+    return StageMachine(
+        name,
+        memory_bytes=share_bytes(own.limit_bytes, total_bytes, num_sharing),
+        base_bytes=own.used_bytes,
+        flops_per_s=fmean(each.flops_per_s for each in equal),
+        read_bytes_per_s=fmean(each.read_bytes_per_s for each in equal),
+        latency_s=own.latency_s,
+        link_bytes_per_s=own.link_bytes_per_s,
+    )

@@ -1,0 +1,55 @@
+"""The messages between a coordinator and its stages: JSON values and raw tensors."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
+
+
+@dataclass(frozen=True)
+class Message:
+    """A request or a response. Its tensors are sent without a copy, so they must not change.
+
+    >>> sent = Message({"step": 3}, {"x": torch.tensor([[1.5]], dtype=torch.bfloat16)})
+    >>> Message.from_frames(sent.frames())
+    Message(values={'step': 3}, tensors={'x': tensor([[1.5000]], dtype=torch.bfloat16)})
+    """
+
+    values: dict[str, Any] = field(default_factory=dict)
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+
+    def frames(self) -> list[Any]:
+        """Serialise the message as a header and one frame for each tensor."""
+        layout = [[name, str(each.dtype), each.shape] for name, each in self.tensors.items()]
+        return [json.dumps([self.values, layout]).encode(), *map(_raw, self.tensors.values())]
+
+    @classmethod
+    def from_frames(cls, frames: Sequence[Any]) -> Message:
+        """Restore a message, with tensors on the CPU that own their memory."""
+        values, layout = json.loads(bytes(frames[0]))
+        tensors = {
+            name: _flat_tensor(data, DTYPES[dtype]).reshape(shape)
+            for (name, dtype, shape), data in zip(layout, frames[1:], strict=True)
+        }
+        return cls(values, tensors)
+
+
+def _raw(tensor: Tensor) -> Any:
+    if not tensor.numel():
+        return b""
+    # A tensor with one element counts as contiguous whatever its stride is.
+    flat = tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,))
+    return flat.view(torch.uint8).numpy()
+
+
+def _flat_tensor(data: Any, dtype: torch.dtype) -> Tensor:
+    if not len(data):
+        return torch.empty(0, dtype=dtype)
+    return torch.frombuffer(bytearray(data), dtype=dtype)

@@ -1,0 +1,112 @@
+"""Runs a coordinator's commands on an agent.
+
+One thread computes, while the event loop receives the next requests and sends earlier responses.
+Waiting commands run in the order of their priorities, so backward passes can go first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from queue import PriorityQueue
+from typing import Any, TypeVar
+
+import torch
+
+from coterie.errors import CoterieError, JobError, quoted
+from coterie.machine.throttle import DutyCycle
+from coterie.machine.torch_device import is_out_of_memory
+from coterie.stages.wire import Message
+
+_LOGGER = logging.getLogger("coterie.stages")
+
+Method = TypeVar("Method", bound=Callable[..., Message | None])
+CREATE = "create_service"
+
+
+@dataclass(frozen=True)
+class StageContext:
+    """What a service knows about its agent."""
+
+    device: str = "cpu"
+    memory_bytes: int | None = None  # the limit from `--memory`
+    root: Path = Path()  # the folder of the user's code
+    # The agent's owner has allowed the code that `offer["run"]` names, but no other code.
+    offer: Mapping[str, Any] = field(default_factory=dict)
+    duty: DutyCycle = field(default_factory=lambda: DutyCycle(1.0))
+
+
+Services = Mapping[str, Callable[[StageContext], object]]
+
+
+def command(method: Method) -> Method:
+    """Allow the coordinator to call this method of a service."""
+    vars(method)["is_command"] = True
+    return method
+
+
+class StageWorker:
+    """Dispatches commands such as `train.forward` to services, which are created on first use."""
+
+    def __init__(self, services: Services, context: StageContext) -> None:
+        self._factories, self._context = services, context
+        self.services: dict[str, Any] = {}
+        self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[list[Any]]]] = (
+            PriorityQueue()
+        )
+        self._arrivals = itertools.count()
+        self._thread = ThreadPoolExecutor(
+            1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
+        )
+
+    async def respond(self, frames: Sequence[Any]) -> list[Any]:
+        """Run a command. The first frame of the response describes its error, or is empty."""
+        name, priority = json.loads(bytes(frames[0]))
+        response: Future[list[Any]] = Future()
+        self._waiting.put((priority, next(self._arrivals), name, frames[1:], response))
+        self._thread.submit(self._run_next)
+        return await asyncio.wrap_future(response)
+
+    def _run_next(self) -> None:
+        _, _, name, frames, response = self._waiting.get()
+        if not response.set_running_or_notify_cancel():
+            return
+        began_s = time.perf_counter()
+        try:
+            result = [b"", *(self._run(name, Message.from_frames(frames)) or Message()).frames()]
+        except BaseException as error:  # The coordinator would otherwise wait forever.
+            if not isinstance(error, CoterieError):
+                _LOGGER.exception("The command %s failed.", name)
+            result = [json.dumps([quoted(error), is_out_of_memory(error)]).encode()]
+        if rest_s := self._context.duty.rest_s(time.perf_counter() - began_s):
+            time.sleep(rest_s)
+        response.set_result(result)
+
+    def _run(self, name: str, request: Message) -> Message | None:
+        service, _, method_name = name.partition(".")
+        if service not in self.services and service in self._factories:
+            self.services[service] = self._factories[service](self._context)
+        if service in self.services and method_name == CREATE:
+            return None
+        method: Any = getattr(self.services.get(service), method_name, None)
+        if not getattr(method, "is_command", False):
+            raise JobError(
+                f"This agent does not know the command {name!r}. Install the same version of "
+                "Coterie on all machines."
+            )
+        response: Message | None = method(request)
+        return response
+
+
+def _set_up_thread(num_threads: int, device: torch.device) -> None:
+    if device.type == "cuda" and device.index is not None:
+        torch.cuda.set_device(device)
+    torch.set_num_threads(num_threads)
+    torch.set_flush_denormal(True)  # Denormals, as in decayed moments, are slow.

@@ -1,0 +1,102 @@
+import itertools
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from coterie.errors import JobError
+from coterie.model_split import Generation, ModelSize, PartSize, StageMachine, Training
+from coterie.planner.split.memory import fits_whole
+from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.planner.split.stage_costs import best_shards
+
+BLOCK = PartSize(67_000_000, 67_000_000, 16_800_000, 377_000, 50_000, 4096)
+MODEL = ModelSize((BLOCK,) * 24, PartSize(*[100_000_000] * 3), 2048, 49152, 16)
+LORA, CHAT = Training(1536, 128, 12), Generation(1024)
+
+
+def machines(*memory_gb, speeds=(), **link):
+    pairs = enumerate(itertools.zip_longest(memory_gb, speeds, fillvalue=1))
+    return [
+        StageMachine(f"m{n}", int(gb * 1e9), 400_000_000, speed * 5e10, speed * 1e10, **link)
+        for n, (gb, speed) in pairs
+    ]
+
+
+def shape(plan):
+    return len(plan.pipelines), len(plan.pipelines[0])
+
+
+@pytest.mark.parametrize("work", [LORA, CHAT])
+@pytest.mark.parametrize("memory_gb", [(2, 2, 2), (1, 4, 1.5), (0.3, 16), (3, 3, 3, 3), (9, 9)])
+def test_each_pipeline_holds_every_block_once_within_memory(work, memory_gb):
+    plan = plan_split(MODEL, work, machines(*memory_gb))
+    for pipeline in plan.pipelines:
+        assert [block for stage in pipeline for block in stage.shard.blocks] == [*range(24)]
+        assert [stage for stage in pipeline if stage.shard.has_ends] == [pipeline[-1]]
+    assert all(stage.peak_bytes <= memory_gb[int(stage.agent[1])] * 1e9 for stage in plan.stages)
+    assert len({stage.agent for stage in plan.stages}) == len(plan.stages)
+    assert min(stage.bits for stage in plan.stages) >= 16
+    assert sum(plan.shares) == pytest.approx(1)
+
+
+@pytest.mark.parametrize(
+    ("work", "cluster", "expected"),
+    [
+        (LORA, machines(16, 16, speeds=(1000, 1)), (1, 1)),
+        (LORA, machines(16, 16), (2, 1)),
+        (LORA, machines(2, 2, 2), (1, 3)),
+        (CHAT, machines(3, 3, 3, 3), (2, 2)),
+        (replace(LORA, trains_all=True), machines(64, 64, link_bytes_per_s=1e7), (1, 2)),
+    ],
+)
+def test_memory_speeds_and_links_decide_the_kind_of_plan(work, cluster, expected):
+    assert shape(plan_split(MODEL, work, cluster)) == expected
+
+
+def test_faster_agents_get_more_blocks():
+    plan = plan_split(MODEL, LORA, machines(16, 16, 16, speeds=(4, 2, 1)), num_stages=3)
+    counts = {stage.agent: len(stage.shard.blocks) for stage in plan.stages}
+    assert counts["m0"] > counts["m1"] > counts["m2"]
+
+
+def test_the_missing_memory_is_what_it_takes_to_fit():
+    with pytest.raises(NotEnoughMemory, match="GB of memory is missing") as raised:
+        plan_split(MODEL, LORA, machines(2, 2))
+    each_gb = 2 + raised.value.missing_bytes / 2e9
+    assert shape(plan_split(MODEL, LORA, machines(each_gb, each_gb))) == (1, 2)
+    with pytest.raises(NotEnoughMemory):
+        plan_split(MODEL, LORA, machines(each_gb - 0.02, each_gb - 0.02))
+    assert plan_split(MODEL, replace(LORA, bits=8), machines(2, 2)).stages[0].bits == 8
+    with pytest.raises(NotEnoughMemory, match="No agent is connected"):
+        plan_split(MODEL, LORA, [], num_stages=3)
+
+
+def test_a_plan_is_kept_until_an_agent_is_lost():
+    cluster = machines(3, 3, 3, 3, speeds=(1, 1, 1, 0.01))
+    first = plan_split(MODEL, LORA, cluster[:3], 3)
+    assert plan_split(MODEL, LORA, cluster, 3, first) is first
+    assert shape(plan_split(MODEL, LORA, cluster[1:3], 3, first)) == (1, 2)
+
+
+@pytest.mark.parametrize("factor", [0.9, 1.1])
+def test_the_link_is_the_bottleneck_below_the_stated_bandwidth(factor):
+    limit = plan_split(MODEL, LORA, machines(2, 2, 2)).break_even_bytes_per_s
+    plan = plan_split(MODEL, LORA, machines(2, 2, 2, link_bytes_per_s=factor * limit))
+    assert plan.is_link_bound == (factor < 1)
+
+
+def test_the_cuts_are_those_of_an_exhaustive_search():
+    costs = np.random.default_rng(0).random((3, 8, 8)) + np.tril(np.full((8, 8), np.inf))
+    cuts = itertools.combinations(range(1, 7), 2)
+    best = min(cuts, key=lambda c: costs[0, 0, c[0]] + costs[1, *c] + costs[2, c[1], 7])
+    assert [shard.stop for shard in best_shards(list(costs))] == [*best, 7]
+
+
+def test_more_stages_than_blocks_are_refused():
+    with pytest.raises(JobError, match="only 24 blocks"):
+        plan_split(MODEL, LORA, machines(2), 30)
+
+
+def test_a_whole_model_needs_more_than_its_files():
+    assert [fits_whole(MODEL, LORA, gb * 10**9) for gb in (5, 16)] == [False, True]
