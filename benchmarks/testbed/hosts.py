@@ -38,7 +38,8 @@ from benchmarks.testbed.links import (
     subnet,
     why_unshaped,
 )
-from benchmarks.testbed.shares import Share, group_parents, make_shares
+from benchmarks.testbed.memory import limit_memory
+from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_shares
 from coterie.machine.throttle import can_throttle
 
 Target = int | IO[Any] | None
@@ -46,15 +47,16 @@ Target = int | IO[Any] | None
 
 @dataclass(frozen=True)
 class Host:
-    """The cores of a host and its link rate in each direction. None means no limit.
+    """A host's cores, its link rate in each direction, and its memory. None means no limit.
 
     >>> Host("slow", cores=0.25, mbit=10)
-    Host(name='slow', cores=0.25, mbit=10)
+    Host(name='slow', cores=0.25, mbit=10, memory_bytes=None)
     """
 
     name: str
     cores: float | None = None
     mbit: float | None = None
+    memory_bytes: int | None = None
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", self.name):
@@ -81,6 +83,7 @@ class Bed:
         self.address = address(links.subnet, None)
         self._enforced = enforced
         self._shares: dict[str, Share] = {}
+        self._memory_prefixes: dict[str, list[str]] = {}
         self._running: list[subprocess.Popen[str]] = []
 
     @property
@@ -95,6 +98,10 @@ class Bed:
         self._shares = make_shares(
             self.name, {host.name: host.cores for host in self.hosts.values()}, self._enforced
         )
+        for name, share in self._shares.items():
+            if num_bytes := self.hosts[name].memory_bytes:
+                group = share.group if isinstance(share, GroupShare) else None
+                self._memory_prefixes[name] = limit_memory(group, num_bytes)
         self.links.build({host.name: host.mbit for host in self.hosts.values()})
 
     def address_of(self, host: str) -> str:
@@ -122,7 +129,7 @@ class Bed:
             leftovers.MARK: self.name,
         }
         program = subprocess.Popen(
-            [*share.enter(), *self.links.enter(host), *argv],
+            [*share.enter(), *self._memory_prefixes.get(host, ()), *self.links.enter(host), *argv],
             env={**os.environ, **known, **share.environment(), **(env or {})},
             stdin=stdin,
             stdout=stdout,
@@ -137,7 +144,12 @@ class Bed:
     def change(self, host: str, *, mbit: float | None = None, cores: float | None = None) -> None:
         """Change a host's link rate or cores, including for running programs."""
         old = self.hosts[host]
-        new = Host(host, old.cores if cores is None else cores, old.mbit if mbit is None else mbit)
+        new = Host(
+            host,
+            old.cores if cores is None else cores,
+            old.mbit if mbit is None else mbit,
+            old.memory_bytes,
+        )
         if mbit is not None:
             self.links.shape(host, mbit)
         if cores is not None:

@@ -71,10 +71,10 @@ class GroupShare:
     def __init__(self, bed: str, host: str, cores: float | None) -> None:
         self._name = f"{bed}-{host}"
         self.change(cores)
-        self._account = _account(self._group)
+        self._account = _account(self.group)
 
     def enter(self) -> list[str]:
-        return ["sh", "-c", JOIN, "sh", str(self._group), str(self._account)]
+        return ["sh", "-c", JOIN, "sh", str(self.group), str(self._account)]
 
     def environment(self) -> dict[str, str]:
         return {}
@@ -84,17 +84,17 @@ class GroupShare:
 
     def change(self, cores: float | None) -> None:
         # An existing group of this name gets the new limit.
-        self._group = CgroupThrottle(self._name, granted_cores() if cores is None else cores).group
+        self.group = CgroupThrottle(self._name, granted_cores() if cores is None else cores).group
         if cores is None:
-            _lift(self._group)
+            _lift(self.group)
 
     def favour(self) -> None:
         """Give the group a hundred times the default weight."""
-        shares_v1 = self._group / "cpu.shares"
+        shares_v1 = self.group / "cpu.shares"
         if shares_v1.exists():
             shares_v1.write_text("102400")
         else:
-            (self._group / "cpu.weight").write_text("10000")
+            (self.group / "cpu.weight").write_text("10000")
 
     def cpu_seconds(self) -> float:
         usage_ns = self._account / "cpuacct.usage"
@@ -103,7 +103,7 @@ class GroupShare:
         return _stat(self._account)["usage_usec"] / 1e6
 
     def num_throttled(self) -> int:
-        return _stat(self._group).get("nr_throttled", 0)
+        return _stat(self.group).get("nr_throttled", 0)
 
 
 class DutyShare:
@@ -158,7 +158,7 @@ def make_shares(
 
 def group_parents() -> list[Path]:
     """Return the control groups that may contain the groups of any testbed."""
-    trees = [cgroup_of(controller) for controller in ("cpu", "cpuacct")]
+    trees = [cgroup_of(controller) for controller in ("cpu", "cpuacct", "memory")]
     paths = [path for tree in trees if tree for path in tree.lineage()]
     return list(dict.fromkeys(paths))
 
