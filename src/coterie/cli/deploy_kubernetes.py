@@ -170,9 +170,9 @@ def _weights_context(found: Source, serving: Serving) -> BuildContext:
         return BuildContext("weights", folder.parent, [folder], serving.folder)
     if not found.is_run:
         return BuildContext("weights", folder, public_paths(folder), serving.folder)
-    weights = found.weights(serving.step).path.absolute()
-    digests = [each / "meta.json" for each in weights.parents if folder in each.parents]
-    paths = [folder / "job.yaml", folder / EVENTS_FILE, weights, *digests]
+    weights = [path.absolute() for path in found.weights(serving.step).paths]
+    digests = [each / "meta.json" for each in weights[0].parents if folder in each.parents]
+    paths = [folder / "job.yaml", folder / EVENTS_FILE, *weights, *digests]
     return BuildContext("weights", folder, [*filter(Path.exists, paths)], serving.folder)
 
 

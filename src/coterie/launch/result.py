@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.runs import checkpoint
 from coterie.runs.find_run import find_run
+from coterie.runs.manifest import read_meta, shard_files
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -55,11 +56,14 @@ class RunResult:
         Raises:
             CheckpointError: If the run has no checkpoint, or the newest one is damaged.
         """
-        from safetensors.torch import load  # a process that only follows a run needs no torch
+        from safetensors.torch import load, load_file  # following a run needs no torch
 
         from coterie.training.snapshot import MODEL_FILE
 
-        return load(checkpoint.load(self.folder).files[MODEL_FILE])
+        saved = checkpoint.load(self.folder)
+        if shards := shard_files(read_meta(saved.folder)[2]):
+            return {n: v for file in shards for n, v in load_file(saved.folder / file).items()}
+        return load(saved.files[MODEL_FILE])
 
     def plot(
         self,

@@ -30,6 +30,7 @@ def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) 
     paths = [Path(fields["path"]) for fields in best]
     if not paths and checkpoint_folder is not None:
         paths = sorted(checkpoint_folder.rglob("model.safetensors"))[:1]
+        paths = paths or list(checkpoint_folder.glob("shards"))
     if not paths:
         return {"best": best}
     acts = isinstance(job.task, ReinforcementSpec)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import json
 import math
+import os
 import tempfile
 import threading
 import weakref
@@ -76,6 +77,7 @@ class LocalFile:
 
     def __init__(self, file: io.BufferedIOBase, name: str) -> None:
         self._file, self._name, self._lock = file, name, threading.Lock()
+        self._modified_ns = None if file.writable() else os.fstat(file.fileno()).st_mtime_ns
         weakref.finalize(self, file.close)
 
     def __str__(self) -> str:
@@ -97,6 +99,8 @@ class LocalFile:
             self._file.seek(start)
             if self._file.readinto(buffer) != len(buffer):
                 raise CheckpointError(f"{self} is truncated. Copy or download it again.")
+        if self._modified_ns not in (None, os.fstat(self._file.fileno()).st_mtime_ns):
+            raise CheckpointError(f"{self} has changed while it was in use. Run the command again.")
 
     def append(self, tensor: Tensor) -> TensorPlace:
         """Write a tensor at the end of the file."""

@@ -89,5 +89,5 @@ def weight_files(folder: Path) -> dict[str, Path]:
     return {path.name: path for path in beside} | {
         path.relative_to(newest).as_posix(): path
         for newest in run_checkpoints(folder)[:1]
-        for path in newest.rglob(WEIGHTS_FILE)
+        for path in (*newest.rglob(WEIGHTS_FILE), *newest.glob("shards/*.safetensors"))
     }

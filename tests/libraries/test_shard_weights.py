@@ -1,0 +1,150 @@
+"""An agent fetches only the weights that it lacks, from the Hub or from the coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+import torch
+from coterie.stages.pool import in_process_agent
+
+from coterie.errors import CheckpointError, JobError
+from coterie.shards import weights_files
+from coterie.shards.weights import ModelSource, cached_tensors, open_weights
+from coterie.stages import weights as service
+from tests.libraries.test_language_model import tiny
+
+constants = pytest.importorskip("huggingface_hub.constants")
+
+COMMIT = "c" * 40
+NAMES = [f"model.layers.{number}.mlp.up_proj.weight" for number in range(2)]
+TENSOR_BYTES = 16 * 16 * 4
+
+
+class HubHandler(BaseHTTPRequestHandler):
+    """Serves the folder `base` as the model org/base."""
+
+    def do_GET(self):
+        hub, path = self.server, Path("base", self.path.rpartition("/")[2])
+        data, status = (path.read_bytes(), 200) if path.is_file() else (b"", 404)
+        headers = {"X-Repo-Commit": COMMIT, "ETag": path.name, "X-Error-Code": "EntryNotFound"}
+        if (span := self.headers.get("Range", "").removeprefix("bytes=")) and hub.has_ranges:
+            first, last = map(int, span.split("-"))
+            headers["Content-Range"] = f"bytes {span}/{len(data)}"
+            data, status = data[first : last + 1], 206
+        self.send_response(status)
+        for key, value in {**headers, "Content-Length": len(data)}.items():
+            self.send_header(key, value)
+        self.end_headers()
+        if self.command == "GET":
+            hub.sent_bytes += len(data)
+            hub.num_broken -= 1
+            self.wfile.write(data[:-1] if hub.num_broken >= 0 else data)
+
+    do_HEAD = do_GET
+
+    def log_message(self, *args):
+        """Keep the output clean."""
+
+
+@pytest.fixture(autouse=True)
+def model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setattr(weights_files.TensorPlace.blocks, "__defaults__", (300,))
+    model = tiny("llama")
+    model.save_pretrained("base", max_shard_size="8KB")
+    return model
+
+
+@pytest.fixture
+def hub(monkeypatch):
+    with ThreadingHTTPServer(("127.0.0.1", 0), HubHandler) as server:
+        server.sent_bytes, server.num_broken, server.has_ranges = 0, 0, True
+        endpoint = f"http://127.0.0.1:{server.server_port}"
+        template = endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+def provide(source: ModelSource, names: list[str]) -> int:
+    """Provide weights to a newly started agent."""
+
+    async def run() -> int:
+        agent = in_process_agent("a", {"weights": service.WeightsService})
+        return await service.provide_weights(agent, source, names)
+
+    return asyncio.run(run())
+
+
+def cached(source: ModelSource, name: str) -> torch.Tensor:
+    data = bytearray(cached_tensors(source)[name].path.read_bytes())
+    return torch.frombuffer(data, dtype=torch.float32).view(16, 16)
+
+
+@pytest.mark.parametrize("file_size", ["8KB", "1GB"])
+def test_only_the_tensors_that_are_read_are_downloaded(hub, model, file_size, monkeypatch):
+    shutil.rmtree("base")
+    model.save_pretrained("base", max_shard_size=file_size)
+    source = ModelSource.named("org/base")
+    weights, hub.sent_bytes = open_weights(source), 0
+    assert (source.revision, weights.index.keys()) == (COMMIT, model.state_dict().keys())
+    expected = model.get_parameter(NAMES[0])
+    assert torch.equal(weights.read(NAMES[0], slice(2, 5)), expected[2:5])
+    assert hub.sent_bytes == TENSOR_BYTES
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert torch.equal(open_weights(source).read(NAMES[0]), expected)
+    with pytest.raises(JobError, match="could not be downloaded"):
+        open_weights(source).read(NAMES[1])
+
+
+def test_a_mirror_without_ranges_sends_whole_files(hub, model):
+    hub.has_ranges = False
+    weights = open_weights(ModelSource.named("org/base"))
+    assert torch.equal(weights.read(NAMES[1]), model.get_parameter(NAMES[1]))
+
+
+@pytest.mark.parametrize("num_broken", [0, 1, 3], ids=["direct", "retried", "relayed"])
+def test_an_agent_gets_its_weights_despite_broken_downloads(hub, model, num_broken):
+    open_weights(source := ModelSource.named("org/base"))
+    hub.num_broken = num_broken
+    assert provide(source, NAMES) == 2 * TENSOR_BYTES
+    assert all(torch.equal(cached(source, name), model.get_parameter(name)) for name in NAMES)
+
+
+def test_an_agent_beside_the_folder_copies_nothing():
+    assert provide(ModelSource.named("base"), NAMES) == 0
+    assert not Path("assets").exists()
+
+
+def test_a_returning_agent_receives_only_what_it_lacks(model, monkeypatch):
+    monkeypatch.setattr(service, "local_weights", lambda source: None)
+    source = ModelSource.named("base")
+    assert [provide(source, NAMES[:num]) for num in (1, 2, 2)] == [TENSOR_BYTES, TENSOR_BYTES, 0]
+    source.cache.path(NAMES[0]).write_bytes(b"truncated")
+    assert provide(source, NAMES) == TENSOR_BYTES
+    assert torch.equal(cached(source, NAMES[0]), model.get_parameter(NAMES[0]))
+    model.get_parameter(NAMES[0]).data.zero_()
+    model.save_pretrained("base")
+    assert provide(changed := ModelSource.named("base"), NAMES) == 2 * TENSOR_BYTES
+    assert not cached(changed, NAMES[0]).any()
+
+
+def test_weights_that_change_during_a_run_are_refused(model):
+    source = ModelSource.named("base")
+    open_weights(source)
+    for file in source.files:
+        Path(file).write_bytes(Path(file).read_bytes()[:-4] + b"1234")
+    with pytest.raises(CheckpointError, match="changed"):
+        open_weights(source).read(NAMES[0])
