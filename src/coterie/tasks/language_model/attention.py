@@ -39,18 +39,13 @@ def enable_packing(model: Any) -> None:
 
     It does not for models with recurrent or convolutional layers, or with their own attention.
     """
-    import transformers
-
     if _implementation(model) != PLAIN or not model.is_backend_compatible():
         return
-    transformers.AttentionInterface.register(PACKED, _attend_by_example)
-    masks = transformers.AttentionMaskInterface
-    masks.register(PACKED, masks()[PLAIN])
     first, second = PROBE_LENGTHS
     tokens_T = _probe_tokens(model)
     with torch.no_grad():
         alone = model(**row_arguments(tokens_T[first:], [second])).logits[0].float()
-    model.set_attn_implementation(PACKED)
+    use_packed_attention(model)
     try:
         logits, influence_T = _trace(model, tokens_T, PROBE_LENGTHS, -1)
         error = (logits[first:] - alone).abs().max() / alone.abs().max()
@@ -59,6 +54,16 @@ def enable_packing(model: Any) -> None:
         is_exact = False
     if not is_exact:
         model.set_attn_implementation(PLAIN)
+
+
+def use_packed_attention(model: Any) -> None:
+    """Make a model attend within each example of a row, without testing the result."""
+    import transformers
+
+    transformers.AttentionInterface.register(PACKED, _attend_by_example)
+    masks = transformers.AttentionMaskInterface
+    masks.register(PACKED, masks()[PLAIN])
+    model.set_attn_implementation(PACKED)
 
 
 def check_causal(model: nn.Module, name: str) -> None:

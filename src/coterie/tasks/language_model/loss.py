@@ -18,6 +18,7 @@ from coterie.data.chat_examples import Example
 from coterie.machine.torch_device import free_bytes
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.language_model.attention import is_packed, row_arguments
+from coterie.tasks.language_model.model import blocks_of
 from coterie.tasks.language_model.packing import MicroBatch, count_labels, pack
 from coterie.tasks.samples import device_of, eval_mode
 
@@ -33,7 +34,7 @@ def summed_losses(
     """Yield the summed token losses of each micro-batch, computed in the precision `dtype`."""
     device = device_of(model)
     max_tokens = (CPU_TOKENS if device.type == "cpu" else GPU_TOKENS) if is_packed(model) else 0
-    blocks = _blocks(model)
+    blocks = blocks_of(model)
     token_bytes = len(blocks) * _hidden_size(model) * SAVED_PER_HIDDEN * dtype.itemsize
     max_saved_tokens = MAX_MEMORY_FRACTION * free_bytes(device.type) / max(1, token_bytes)
     for row in pack(examples, max_tokens):
@@ -69,12 +70,6 @@ def _label_logits(model: nn.Module, row: MicroBatch, device: torch.device) -> Te
 
 def _hidden_size(model: Any) -> int:
     return int(model.get_input_embeddings().weight.shape[1])
-
-
-def _blocks(model: nn.Module) -> list[nn.Module]:
-    """Return the model's repeated layers, which are the list with the most weights."""
-    lists = (part for part in model.modules() if isinstance(part, nn.ModuleList))
-    return [*max(lists, key=lambda part: sum(p.numel() for p in part.parameters()), default=())]
 
 
 @contextmanager

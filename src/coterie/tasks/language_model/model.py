@@ -18,6 +18,7 @@ from coterie.data.base_model import check_unchanged, locate
 from coterie.data.pretrained import load_tokenizer, pretrained_errors
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
+from coterie.tasks.language_model.seeds import named_seed
 
 
 def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = torch.float32) -> Any:
@@ -86,6 +87,28 @@ def with_adapter(base: Any, lora: LoraSpec, revision: str | None = None) -> Any:
             f"LoRA cannot be added to this model ({quoted(error):.300}). Name its linear layers in "
             "`task.lora.modules`, or train all weights."
         ) from error
+
+
+def initialize_adapter(model: nn.Module, seed: int) -> None:
+    """Draw an adapter from PEFT's distributions, with a seed of its own for each parameter.
+
+    A shard therefore starts from the same values as the whole model, on any device.
+    """
+    for name, parameter in adapter_weights(model).items():
+        generator = torch.Generator().manual_seed(named_seed(seed, name))
+        values = torch.zeros(parameter.shape)
+        if ".lora_A." in name:
+            bound = values[0].numel() ** -0.5
+            values.uniform_(-bound, bound, generator=generator)
+        elif ".lora_embedding_B." in name:
+            values.normal_(generator=generator)
+        parameter.detach().copy_(values)
+
+
+def blocks_of(model: nn.Module) -> list[nn.Module]:
+    """Return the model's repeated layers, which are the list with the most weights."""
+    lists = (part for part in model.modules() if isinstance(part, nn.ModuleList))
+    return [*max(lists, key=lambda part: sum(p.numel() for p in part.parameters()), default=())]
 
 
 def adapter_weights(model: nn.Module) -> dict[str, Tensor]:

@@ -25,6 +25,7 @@ from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.language_model.attention import check_causal, enable_packing
 from coterie.tasks.language_model.loss import mean_loss, summed_losses
 from coterie.tasks.language_model.model import (
+    initialize_adapter,
     keep_only_adapter_in_state,
     load_base,
     load_base_tokenizer,
@@ -99,6 +100,7 @@ class LanguageModel:
             return self._load(torch.float32).train()
         _, commit = locate(self.spec, self.root)
         model: nn.Module = with_adapter(self._frozen_base, self.spec.lora, commit)
+        initialize_adapter(model, torch.initial_seed())  # the learner has set the job's seed
         keep_only_adapter_in_state(model)
         return model.train()
 

@@ -1,0 +1,178 @@
+"""A shard of a Hugging Face causal language model, for training and for serving.
+
+Shape suffixes: T tokens of a row, L those that predict a label. A hidden state has the shape
+(1, T, hidden size).
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from coterie.model_split import Shard
+from coterie.shards.loading import ENDS, load_shard, own_groups
+from coterie.shards.options import ShardOptions
+from coterie.shards.passes import Forward, PartialPasses
+from coterie.shards.skeleton import empty_model, own_tensors
+from coterie.shards.tiny_copy import can_pack
+from coterie.shards.weights import ModelSource, StoredTensors
+from coterie.tasks.huggingface import base_model
+from coterie.tasks.language_model.attention import is_packed, use_packed_attention
+from coterie.tasks.language_model.model import adapter_weights
+
+__all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
+
+CHUNK_LOGITS, MIN_CHUNK_TOKENS = 1 << 22, 64  # for which the loss is computed at once
+CACHE_NAMES = ("cache", "past_key_values", "cache_params")
+
+
+def stored_names(source: ModelSource, shard: Shard, all_names: Iterable[str]) -> list[str]:
+    """Return the names of the stored tensors that a shard needs."""
+    groups = own_groups(empty_model(source), shard, all_names)
+    return [name for group in groups for name in group.sources]
+
+
+def build_shard(
+    source: ModelSource, shard: Shard, weights: StoredTensors, options: ShardOptions
+) -> CausalShard:
+    """Build a shard in evaluation mode. No weights of other shards are read or allocated."""
+    is_packable = can_pack(source)
+    gc.collect()  # reference cycles keep the weights of a discarded shard alive
+    model, blocks = load_shard(source, shard, weights, options)
+    if is_packable:
+        use_packed_attention(base_model(model))
+    return CausalShard(model, blocks, shard, options)
+
+
+class CausalShard:
+    """Some blocks of a model. `embed`, `logits` and `summed_loss` also need the model's ends.
+
+    `model` has the configuration, the parameter names and the layer numbers of the whole model.
+    """
+
+    def __init__(
+        self, model: Any, all_blocks: Sequence[nn.Module], shard: Shard, options: ShardOptions
+    ) -> None:
+        self.model, self.shard = model, shard
+        self.blocks = all_blocks[shard.start : shard.stop]
+        self.device, self.dtype = torch.device(options.device), options.dtype
+        self.can_pack = is_packed(model)
+        self._base: Any = base_model(model)
+        self._arguments = inspect.signature(self._base.forward).parameters
+        self._trains_ends = any(t.requires_grad for t in own_tensors(model, all_blocks, ENDS))
+        embeddings = model.get_input_embeddings().weight
+        self._vocabulary_size, width = embeddings.shape
+        self._unused = torch.full((width,), torch.nan, dtype=embeddings.dtype, device=self.device)
+        self._passes = PartialPasses(self._base, all_blocks, shard.blocks)
+        self._passes.detect_outputs(self._forward(torch.arange(2)))
+
+    def embed(self, tokens_T: Tensor, positions_T: Tensor, *, seed: int = 0) -> Tensor:
+        """Return the input of the model's first block. `seed` determines the dropout."""
+        forward = self._forward(positions_T, input_ids=tokens_T[None].to(self.device))
+        return self._passes.before(forward, seed)
+
+    def run_blocks(
+        self,
+        hidden: Tensor,
+        positions_T: Tensor,
+        *,
+        recomputes: bool = False,
+        seed: int = 0,
+        **model_kwargs: Any,
+    ) -> Tensor:
+        """Run the shard's blocks on a row of tokens.
+
+        Args:
+            hidden: The output of `embed`, or of the previous shard.
+            positions_T: The position of each token in its own sequence.
+            recomputes: Whether the backward pass computes the activations of each block again.
+            seed: The seed of the dropout, which should differ between micro-batches.
+            **model_kwargs: Arguments of the model, such as `example_lengths` for a packed row, or
+                a `cache` from `new_cache`.
+        """
+        if len(model_kwargs.get("example_lengths") or ()) < 2:
+            model_kwargs.pop("example_lengths", None)
+        elif not self.can_pack:
+            raise ValueError("This model cannot keep packed examples apart. Pass one at a time.")
+        if (cache := model_kwargs.pop("cache", None)) is not None:
+            name = next((name for name in CACHE_NAMES if name in self._arguments), "cache")
+            mask = self._mask(int(positions_T[-1]) + 1)
+            model_kwargs = {name: cache, "use_cache": True, "attention_mask": mask, **model_kwargs}
+        forward = self._forward(positions_T, **model_kwargs)
+        return self._passes.through(forward, hidden.to(self._unused), recomputes, seed)
+
+    def logits(self, hidden: Tensor) -> Tensor:
+        """Return logits of the shape (1, T, vocabulary size) for outputs of the last block."""
+        forward = self._forward(torch.zeros(hidden.shape[1], dtype=torch.long))
+        logits: Tensor = self._passes.after(forward, hidden.to(self._unused)).logits
+        return logits
+
+    def summed_loss(self, hidden: Tensor, positions_L: Tensor, labels_L: Tensor) -> Tensor:
+        """Return the summed cross-entropy at some positions, with few logits in memory at once."""
+        size = max(MIN_CHUNK_TOKENS, CHUNK_LOGITS // self._vocabulary_size)
+        selected = hidden[:, positions_L.to(hidden.device)].to(self.device)
+        if len(labels_L) <= size:
+            return self._loss(selected, labels_L)
+        chunks = zip(torch.split(selected, size, 1), torch.split(labels_L, size), strict=True)
+        return torch.stack([self._loss_without_logits(*chunk) for chunk in chunks]).sum()
+
+    def trained_parameters(self) -> dict[str, nn.Parameter]:
+        """Return the shard's trainable parameters under their names in the whole model."""
+        return adapter_weights(self.model)  # type: ignore[return-value]
+
+    def new_cache(self) -> Any:
+        """Return an empty KV cache for one sequence."""
+        import transformers
+
+        cache = transformers.DynamicCache(config=self._base.config)
+        own = {type(layer): layer for layer in cache.layers[self.shard.start : self.shard.stop]}
+        # Masks are sized by the first layer of each kind, which may belong to another shard.
+        for index, layer in enumerate(cache.layers):
+            if index not in self.shard.blocks:
+                cache.layers[index] = own.get(type(layer), layer)
+        return cache
+
+    def _loss(self, hidden: Tensor, labels_L: Tensor) -> Tensor:
+        logits = self.logits(hidden).squeeze(0).float()
+        return F.cross_entropy(logits, labels_L.to(self.device), reduction="sum")
+
+    def _loss_without_logits(self, hidden: Tensor, labels_L: Tensor) -> Any:
+        """Return a loss whose graph does not keep the logits."""
+        if self._trains_ends and torch.is_grad_enabled():
+            return checkpoint(
+                self._loss, hidden, labels_L, use_reentrant=False, preserve_rng_state=False
+            )
+        loss = self._loss(hidden, labels_L)
+        if not loss.requires_grad:
+            return loss
+        # Computing the gradient now saves a second forward pass through the frozen head.
+        (gradient,) = torch.autograd.grad(loss, hidden)
+        return loss.detach() + ((hidden - hidden.detach()) * gradient).sum()
+
+    def _mask(self, num_tokens: int) -> Tensor:
+        return torch.ones(1, num_tokens, dtype=torch.long, device=self.device)
+
+    def _forward(self, positions_T: Tensor, **given: Any) -> Forward:
+        num_tokens = len(positions_T)
+        arguments = {"attention_mask": self._mask(num_tokens), "use_cache": False, **given}
+        if "input_ids" not in given:
+            arguments["inputs_embeds"] = self._unused.repeat(1, num_tokens, 1)
+        if "position_ids" in self._arguments:
+            arguments["position_ids"] = positions_T[None].to(self.device)
+        if "output_router_logits" in self._arguments:
+            arguments["output_router_logits"] = False
+
+        def forward() -> Any:
+            is_mixed = self.dtype != torch.float32
+            with torch.autocast(self.device.type, self.dtype) if is_mixed else nullcontext():
+                return self._base(**arguments, return_dict=True)
+
+        return forward

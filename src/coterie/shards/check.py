@@ -1,0 +1,113 @@
+"""Tests an architecture before it is split, by comparing a tiny split copy with the whole one."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from coterie.errors import JobError, quoted
+from coterie.model_split import Shard
+from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
+from coterie.shards.passes import seeded
+from coterie.shards.tiny_copy import WINDOW, tiny_copy
+from coterie.shards.weights import ModelSource
+from coterie.tasks.language_model.attention import check_causal, row_arguments
+from coterie.tasks.language_model.model import blocks_of
+
+NUM_TOKENS = 2 * WINDOW
+TOLERANCE = 1e-3  # of the largest value in a tensor
+NOISE = 1e-6  # some gradients, such as that of a key's bias, consist only of rounding errors
+
+_Comparison = tuple[str, Tensor | None, Tensor | None]  # a name, the result, and the expected one
+
+
+def check_architecture(source: ModelSource, generates: bool = False) -> None:
+    """Raise JobError unless shards of a model give the results of the whole model.
+
+    The logits and all gradients are compared. With `generates`, the logits that are computed with
+    a KV cache are compared in place of the gradients. None of the model's weights are read.
+    """
+    with torch.inference_mode(False), torch.enable_grad(), seeded(0, "check"):
+        tiny, whole = tiny_copy(source)
+        for parameter in whole.parameters():  # zeros and ones could hide a missing operation
+            parameter.detach().add_(torch.randn_like(parameter), alpha=0.05)
+        check_causal(whole, source.name)
+        try:
+            problem = _find_difference(tiny, whole, generates)
+        except JobError:
+            raise
+        except Exception as error:  # raised by the model's code
+            problem = f"fails ({quoted(error):.200})"
+    if problem:
+        raise JobError(
+            f"{source.name} cannot be split, because a tiny split copy of its architecture "
+            f"{problem}. Use an agent that can hold the whole model, or choose another model."
+        )
+
+
+class _TensorsInMemory:
+    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        self._tensors = tensors
+        self.index = {name: (each.dtype, tuple(each.shape)) for name, each in tensors.items()}
+
+    def read(self, name: str) -> Tensor:
+        return self._tensors[name]
+
+
+def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | None:
+    num_blocks = len(blocks_of(whole))
+    # A block that depends on an earlier one is most likely to be the last, or to need the first.
+    cuts = sorted({0, 1, num_blocks - 1, num_blocks})
+    weights: Any = _TensorsInMemory(whole.state_dict())
+    options = ShardOptions(trains_all=not generates)
+    shards = [
+        build_shard(tiny, Shard(start, stop, stop == num_blocks), weights, options)
+        for start, stop in itertools.pairwise(cuts)
+    ]
+    tokens_T = torch.randint(1, len(whole.get_input_embeddings().weight), (NUM_TOKENS,))
+    compare = _compare_generation if generates else _compare_training
+    for name, found, expected in compare(whole, shards, tokens_T):
+        if not _is_close(found, expected):
+            return f"differs from the whole one in {name}"
+    return None
+
+
+def _compare_training(
+    whole: Any, shards: Sequence[CausalShard], tokens_T: Tensor
+) -> Iterator[_Comparison]:
+    positions_T, labels_T = torch.arange(NUM_TOKENS), tokens_T.roll(-1)
+    logits = whole(**row_arguments(tokens_T, [NUM_TOKENS])).logits
+    hidden = shards[-1].embed(tokens_T, positions_T)
+    for shard in shards:
+        hidden = shard.run_blocks(hidden, positions_T, recomputes=True)
+    yield "its logits", shards[-1].logits(hidden[:, 1:]), logits[:, 1:]
+    split_loss = shards[-1].summed_loss(hidden, positions_T, labels_T) / NUM_TOKENS
+    torch.autograd.backward([F.cross_entropy(logits[0], labels_T), split_loss])
+    found = {name: p.grad for shard in shards for name, p in shard.trained_parameters().items()}
+    for name, parameter in whole.named_parameters():
+        yield f"the gradient of {name}", found.get(name), parameter.grad
+
+
+@torch.no_grad()
+def _compare_generation(
+    whole: Any, shards: Sequence[CausalShard], tokens_T: Tensor
+) -> Iterator[_Comparison]:
+    logits = whole(**row_arguments(tokens_T, [NUM_TOKENS])).logits
+    caches = [shard.new_cache() for shard in shards]
+    for positions in torch.split(torch.arange(NUM_TOKENS), [NUM_TOKENS - 3, 2, 1]):
+        hidden = shards[-1].embed(tokens_T[positions], positions)
+        for shard, cache in zip(shards, caches, strict=True):
+            hidden = shard.run_blocks(hidden, positions, cache=cache)
+        yield "its logits with a KV cache", shards[-1].logits(hidden), logits[:, positions]
+
+
+def _is_close(found: Tensor | None, expected: Tensor | None) -> bool:
+    if found is None or expected is None:
+        return found is expected
+    limit = NOISE + TOLERANCE * expected.abs().max()
+    return found.shape == expected.shape and bool((found - expected).abs().max() <= limit)

@@ -1,0 +1,114 @@
+"""Loads the weights of one shard of a causal language model, one tensor at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.errors import JobError
+from coterie.model_split import Shard
+from coterie.shards.frozen import freeze
+from coterie.shards.options import ShardOptions
+from coterie.shards.passes import seeded
+from coterie.shards.skeleton import (
+    empty_model,
+    empty_other_blocks,
+    own_tensors,
+    placeholder,
+    replace_tensors,
+    with_empty_adapter,
+)
+from coterie.shards.stored_layout import StoredGroup, stored_groups
+from coterie.shards.weights import ModelSource, StoredTensors
+from coterie.tasks.language_model.model import adapter_weights, blocks_of, initialize_adapter
+
+ENDS = Shard(0, 0, has_ends=True)
+MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
+
+
+def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[StoredGroup]:
+    """Return what a shard reads. Large tensors come first, while there is room to convert them."""
+    own, state = own_tensors(model, blocks_of(model), shard), model.state_dict(keep_vars=True)
+    groups = (group for group in stored_groups(model, stored_names) if state[group.target] in own)
+    return sorted(groups, key=lambda group: -state[group.target].numel())
+
+
+def load_shard(
+    source: ModelSource, shard: Shard, weights: StoredTensors, options: ShardOptions
+) -> tuple[Any, list[nn.Module]]:
+    """Return a model that has only the weights of a shard, and the list of all its blocks."""
+    device = torch.device(options.device)
+    base = empty_model(source, torch.float32 if options.trains_all else options.dtype)
+    _compute_buffers(base, shard)
+    loaded = _read(base, shard, weights, options)
+    own = own_tensors(base, blocks_of(base), shard)
+    for name, tensor in base.state_dict(keep_vars=True).items():
+        if tensor in own and tensor not in loaded:
+            raise JobError(
+                f"{source.name} is not a complete language model, because it has no weights for "
+                f"{name}. Choose a model that generates text."
+            )
+    model = with_empty_adapter(base, options.lora)
+    blocks = blocks_of(model)
+    if options.lora is not None:
+        for tensor in own_tensors(model, blocks, shard) & {*adapter_weights(model).values()}:
+            loaded[tensor] = nn.Parameter(torch.empty(tensor.shape, device=device))
+    empty_other_blocks(blocks, shard)
+
+    def filled(tensor: Tensor) -> Tensor:
+        if not tensor.is_meta:
+            return tensor.to(device)
+        return loaded[tensor] if tensor in loaded else placeholder(tensor, device)
+
+    replace_tensors(model, filled)
+    if options.lora is not None:
+        initialize_adapter(model, options.seed)
+    return model.eval(), blocks
+
+
+def _compute_buffers(model: Any, shard: Shard) -> None:
+    """Compute the buffers that no file holds, such as the frequencies of rotary embeddings."""
+    buffers = own_tensors(model, blocks_of(model), shard) & {*model.buffers()}
+    cpu = torch.device("cpu")
+    replace_tensors(model, lambda each: placeholder(each, cpu).clone() if each in buffers else each)
+    with seeded(0, "buffers"):
+        model.initialize_weights()
+
+
+def _read(
+    model: Any, shard: Shard, weights: StoredTensors, options: ShardOptions
+) -> dict[Tensor, Tensor]:
+    """Return the values for each of a shard's empty tensors."""
+    state, ends = model.state_dict(keep_vars=True), own_tensors(model, blocks_of(model), ENDS)
+    device = torch.device(options.device)
+    loaded: dict[Tensor, Tensor] = {}
+    sums: dict[Tensor, Tensor] = {}
+    for group in own_groups(model, shard, weights.index):
+        for name, values in group.load(model, weights.read).items():
+            empty = state[name]
+            if values.shape != empty.shape:
+                raise _contradiction(f"{name} has the shape {tuple(values.shape)}")
+            if empty in ends:
+                row_sums = values.sum(-1)
+                if not sums.setdefault(empty, row_sums).equal(row_sums):
+                    raise _contradiction(f"{name} differs from the weights that it is tied to")
+            if empty in loaded:
+                continue
+            if not isinstance(empty, nn.Parameter):
+                loaded[empty] = empty.copy_(values)
+            elif options.trains_all:
+                loaded[empty] = nn.Parameter(values.to(device, empty.dtype), empty.requires_grad)
+            else:
+                bits = max(options.bits, MIN_END_BITS) if empty in ends else options.bits
+                loaded[empty] = freeze(values, bits, empty.dtype, device)
+    return loaded
+
+
+def _contradiction(found: str) -> JobError:
+    return JobError(
+        f"The model's weights do not match its configuration, because {found}. Correct its "
+        "config.json, or save the model again."
+    )

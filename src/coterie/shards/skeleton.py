@@ -1,0 +1,99 @@
+"""Builds a model without weights, and reduces it to the parts that one shard holds."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.language_model import LoraSpec
+from coterie.errors import JobError, quoted
+from coterie.model_split import Shard
+from coterie.shards.passes import seeded
+from coterie.shards.weights import ModelSource
+from coterie.tasks.language_model.model import with_adapter
+
+
+def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
+    """Return a causal language model on the meta device, where its weights take no memory."""
+    if source.config.get("quantization_config"):
+        raise JobError(
+            f"The files of {source.name} are already quantized, so the model cannot be split. "
+            "Choose the original model, and set `task.bits` to 8 or 4."
+        )
+    with torch.device("meta"):
+        return new_model(source, dtype)
+
+
+def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
+    """Return a causal language model with random weights, in evaluation mode."""
+    import transformers
+
+    config = source.build_config()
+    if source.trust_remote_code:  # it was read from the model's file, without a tiny copy's sizes
+        config = type(config).from_dict(copy.deepcopy(dict(source.config)))
+        config.name_or_path = source.name
+    revision = {"code_revision": source.commit} if _is_remote(source, config) else {}
+    try:
+        with seeded(0, "weights"):
+            return transformers.AutoModelForCausalLM.from_config(
+                config,
+                dtype=dtype,
+                trust_remote_code=source.trust_remote_code,
+                experts_implementation="eager",  # the others need all experts converted at once
+                **revision,
+            ).eval()
+    except ValueError as error:
+        raise JobError(
+            f"{source.name} cannot be built as a causal language model ({quoted(error):.200}). "
+            "Choose a model that generates text."
+        ) from error
+
+
+def _is_remote(source: ModelSource, config: Any) -> bool:
+    return source.trust_remote_code and "AutoModelForCausalLM" in getattr(config, "auto_map", ())
+
+
+def with_empty_adapter(model: Any, lora: LoraSpec | None) -> Any:
+    """Add an adapter, if there is one, to a model on the meta device."""
+    with torch.device("meta"):
+        return model if lora is None else with_adapter(model, lora)
+
+
+def tensors_of(module: nn.Module) -> list[Tensor]:
+    """Return the parameters and buffers of a module."""
+    return [*module.parameters(), *module.buffers()]
+
+
+def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> set[Tensor]:
+    """Return the tensors that a shard holds. Every shard needs the buffers outside the blocks."""
+    in_blocks = {tensor for block in blocks for tensor in tensors_of(block)}
+    outside = set(tensors_of(model) if shard.has_ends else model.buffers()) - in_blocks
+    return outside.union(*(tensors_of(blocks[index]) for index in shard.blocks))
+
+
+def empty_other_blocks(blocks: Sequence[nn.Module], shard: Shard) -> None:
+    """Remove the layers of other shards' blocks. The blocks remain, so that no name changes."""
+    for index, block in enumerate(blocks):
+        if index not in shard.blocks:
+            for name, _ in [*block.named_children()]:
+                delattr(block, name)
+
+
+def replace_tensors(model: nn.Module, replace: Callable[[Tensor], Tensor]) -> None:
+    """Replace each parameter and buffer of a model. Tied ones stay tied."""
+    replaced = {tensor: replace(tensor) for tensor in tensors_of(model)}
+    for module in model.modules():
+        for members in (module.named_parameters, module.named_buffers):
+            for name, tensor in [*members(recurse=False, remove_duplicate=False)]:
+                setattr(module, name, replaced[tensor])
+
+
+def placeholder(like: Tensor, device: torch.device) -> Tensor:
+    """Return a stand-in for another shard's tensor. It is NaN, so that using it is noticed."""
+    value = torch.nan if like.is_floating_point() else 0
+    values = torch.full((), value, dtype=like.dtype, device=device).expand(like.shape)
+    return nn.Parameter(values, requires_grad=False) if isinstance(like, nn.Parameter) else values
