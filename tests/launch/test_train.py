@@ -268,3 +268,22 @@ def test_a_decorated_function_is_not_replaced_by_the_original_on_other_agents():
 
     assert reference_to(error_rate) == {"call": "this.process:accuracy"}
     assert reference_to(torch.no_grad()(accuracy))["call"] == f"{__name__}:accuracy"
+
+
+@pytest.mark.parametrize("decorate", [torch.autocast("cpu"), torch.vmap])
+def test_a_decorator_of_pytorch_that_changes_the_value_is_not_dropped(decorate):
+    assert reference_to(decorate(accuracy))["call"].startswith("this.process:")
+
+
+class Narrow:
+    @classmethod
+    def build(cls):
+        return cls()
+
+
+class Wide(Narrow):
+    pass
+
+
+def test_an_inherited_class_method_is_named_by_its_own_class():
+    assert reference_to(Wide.build)["call"] == f"{__name__}:Wide.build"

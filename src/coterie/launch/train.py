@@ -374,6 +374,8 @@ def reference_to(target: Any) -> dict[str, Any]:
     if isinstance(target, functools.partial) and not target.args:
         target, kwargs = target.func, dict(target.keywords)
     name, module = getattr(target, "__qualname__", None), getattr(target, "__module__", None)
+    if inspect.ismethod(target) and inspect.isclass(owner := target.__self__):  # may be inherited
+        name, module = f"{owner.__qualname__}.{target.__name__}", owner.__module__
     if isinstance(target, nn.Module) or name is None or module is None or "<" in name:
         return {"call": f"{THIS_PROCESS}:{type(target).__name__}"}
     if (module == "__main__" and not _has_main_file()) or _is_misnamed(target, module, name):
@@ -393,6 +395,13 @@ def _is_misnamed(target: Any, module: str, name: str) -> bool:
         return True
     if named is target or not inspect.isfunction(target):
         return False
-    # PyTorch's decorators, such as `compile` and `no_grad`, leave the function's value the same.
-    is_from_torch = target.__globals__.get("__name__", "").startswith("torch.")
-    return not is_from_torch and inspect.unwrap(target) is inspect.unwrap(named)
+    while inspect.isfunction(target) and target is not named and _keeps_value(target):
+        target = vars(target)["__wrapped__"]
+    return target is not named and inspect.unwrap(target) is inspect.unwrap(named)
+
+
+def _keeps_value(wrapper: Any) -> bool:
+    """Return whether a wrapper is one like `torch.no_grad` or `torch.compile`, unlike autocast."""
+    origin = wrapper.__globals__.get("__name__", "")
+    changes_value = "autocast" in origin or "functorch" in origin
+    return origin.startswith("torch.") and not changes_value and hasattr(wrapper, "__wrapped__")
