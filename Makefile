@@ -13,6 +13,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
 SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildcard benchmarks)
+# Without cached bytecode, each target compiles all tests again.
+unexport PYTHONDONTWRITEBYTECODE
 PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all

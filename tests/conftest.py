@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import json
 import os
@@ -16,6 +17,7 @@ from typing import Any
 
 import psutil
 import pytest
+import typer.testing
 import yaml
 from hypothesis import settings
 
@@ -28,6 +30,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("coterie", deadline=None, derandomize=True)
 settings.register_profile("thousands", deadline=None, max_examples=2000, print_blob=True)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
+
+gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
 
 pytest_plugins = ["tests.support.coordinator_harness"]
 SOURCES = Path(__file__).parents[1] / "src"
@@ -218,6 +222,12 @@ def _set_up(folder: Path) -> Iterator[Desk]:
         yield desk
     finally:
         desk.clear()
+
+
+def pytest_configure():
+    # Typer builds all commands again for each invocation. Without this name, tests are only slower.
+    if build := getattr(typer.testing, "_get_command", None):
+        typer.testing._get_command = functools.cache(build)
 
 
 def pytest_collection_finish():
