@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from coterie.stages.pool import in_process_agent
 
 from coterie.errors import CheckpointError, JobError
 from coterie.shards import weights_files
 from coterie.shards.weights import ModelSource, cached_tensors, open_weights
 from coterie.stages import weights as service
+from coterie.stages.pool import in_process_agent
 from tests.libraries.test_language_model import tiny
 
 constants = pytest.importorskip("huggingface_hub.constants")

@@ -14,8 +14,9 @@ from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
+from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.resources import granted_cores, machine_id
-from coterie.machine.torch_device import device_id, free_bytes
+from coterie.machine.torch_device import device_free_bytes, device_id, free_bytes
 from coterie.runs.event_text import printable
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import ControlClient
@@ -28,7 +29,8 @@ def make_hello(name: str, endpoint: str, device: str) -> Hello:
         name=name,
         pid=os.getpid(),
         cores=granted_cores(),
-        memory_bytes=free_bytes(device),
+        memory_bytes=device_free_bytes(device),
+        allowed_bytes=own_limit_bytes() and free_bytes(device),
         device=device_id(device),
         endpoint=endpoint,
         torch_version=torch.__version__,

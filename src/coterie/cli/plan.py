@@ -23,6 +23,7 @@ from coterie.cli.output import (
     command_output,
     exit_with_summary,
 )
+from coterie.cli.plan_model import ModelPlanOptions, plan_model
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ EpsilonOption = Annotated[
 
 
 @dataclass(frozen=True)
-class PlanOptions:
+class PlanOptions(ModelPlanOptions):
     measure: MeasureOption = False
     serve: ServeOption = False
     budget: Annotated[
@@ -86,9 +87,18 @@ def plan(
     jobs share the machines according to their priorities.
 
         coterie plan job.yaml --cluster cluster.yaml
+        coterie plan --model HuggingFaceTB/SmolLM2-1.7B-Instruct --agents 3 --memory 2GB
     """
     with command_output(as_json) as write_output:
-        if epsilon is not None and not cluster and options == PlanOptions():
+        if option := options.given():
+            if paths or overrides or options.measure or {options.budget, epsilon} != {None}:
+                raise JobError(
+                    f"{option} cannot be combined with a job file, --set, --measure, --budget or "
+                    "--epsilon. Plan a language model with: coterie plan --model NAME"
+                )
+            model_plan = plan_model(options, cluster, options.serve)
+            write_output(model_plan.as_dict(), model_plan.lines())
+        elif epsilon is not None and not cluster and options == PlanOptions():
             _plan_privacy(paths or [], epsilon, overrides or [], write_output)
         elif epsilon is not None:
             raise JobError(
@@ -99,7 +109,7 @@ def plan(
         else:
             raise JobError(
                 f"{'--cluster' if paths else 'A job file'} is missing. Run `coterie plan JOB.yaml "
-                "--cluster FILE`, or `coterie plan --epsilon 8`."
+                "--cluster FILE`, `coterie plan --model NAME`, or `coterie plan --epsilon 8`."
             )
 
 

@@ -100,6 +100,10 @@ class MachineSpec(ClusterSection):
     `per_sample_ms`."""
     memory_gb: Positive | None = None
     """The memory in gigabytes. By default it is assumed to be sufficient."""
+    tflops: Positive | None = None
+    """The trillions of operations per second in matrix products, for `coterie plan --model`."""
+    memory_gb_per_s: Positive | None = None
+    """The bandwidth of the memory in gigabytes per second, for `coterie plan --model`."""
     fails_every_h: Positive = 1 / DEFAULT_FAILURES_PER_S / 3600
     """The mean number of hours between failures of one machine."""
     site: Name | None = None

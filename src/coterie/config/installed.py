@@ -34,6 +34,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "lightning": ("lightning", "libraries"),
     "matplotlib": ("matplotlib", "plots"),
     "peft": ("peft", "llm"),
+    "bitsandbytes": ("bitsandbytes", "quantize"),
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),
     "pyarrow": ("pyarrow", "parquet"),

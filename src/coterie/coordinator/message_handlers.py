@@ -37,7 +37,7 @@ from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
-from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
 from coterie.runs import events
@@ -152,7 +152,7 @@ def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
     own_hello = membership.members[name].hello
     hellos = [member.hello for member in membership.members.values()]
     num_sharing = sum(device_of(hello) == device_of(own_hello) for hello in hellos)
-    return int(MEMORY_FRACTION * own_hello.memory_bytes / num_sharing)
+    return share_bytes(own_hello.allowed_bytes, own_hello.memory_bytes, num_sharing)
 
 
 def _handle_links(

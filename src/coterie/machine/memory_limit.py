@@ -63,8 +63,8 @@ def share_bytes(limit: int | None, free_bytes: int, num_sharing: int) -> int:
     >>> share_bytes(None, 1000, 2), share_bytes(450, 1000, 2), share_bytes(900, 1000, 2)
     (400, 450, 500)
     """
-    part = free_bytes // max(1, num_sharing)
-    return int(MEMORY_FRACTION * part) if limit is None else min(limit, part)
+    part = free_bytes / max(1, num_sharing)
+    return int(MEMORY_FRACTION * part if limit is None else min(limit, part))
 
 
 def peak_resident_bytes() -> int:

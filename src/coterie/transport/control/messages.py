@@ -100,6 +100,7 @@ class Hello(WireMessage):
     torch_version: str = ""
     machine_id: str = ""  # tells apart machines in separate networks that share an address
     version: str = ""  # Coterie's version
+    allowed_bytes: Count | None = None  # what is left of `--memory`
 
 
 class TaskReady(WireMessage):

@@ -1,0 +1,78 @@
+"""Predicts whether a language model fits on described machines, and how fast it would run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from coterie.config.cluster import Cluster
+from coterie.errors import JobError
+from coterie.machine.resources import MEMORY_FRACTION
+from coterie.model_split import ModelSize, SplitPlan, StageMachine, Training
+from coterie.planner.split.memory import PROCESS_BYTES, Work
+from coterie.planner.split.plan import NotEnoughMemory, plan_split
+
+
+@dataclass(frozen=True)
+class ModelPlan:
+    """A plan for a model, or the reason why there is none."""
+
+    size: ModelSize
+    work: Work
+    result: SplitPlan | NotEnoughMemory
+
+    @classmethod
+    def of(
+        cls, size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
+    ) -> ModelPlan:
+        """Plan as a run or a server would."""
+        if num_stages and num_stages > len(machines):
+            raise JobError(f"{num_stages} stages need {num_stages} agents. Choose fewer --stages.")
+        try:
+            return cls(size, work, plan_split(size, work, machines, num_stages))
+        except NotEnoughMemory as shortage:
+            return cls(size, work, shortage)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the plan as JSON values."""
+        common = {"parameters": self.size.params, **asdict(self.work)}
+        if isinstance(self.result, NotEnoughMemory):
+            return {**common, "fits": False, "missing_bytes": self.result.missing_bytes}
+        return {**common, "fits": True, **asdict(self.result)}
+
+    def lines(self) -> list[str]:
+        """Describe the plan and its assumptions."""
+        work = self.work
+        if isinstance(work, Training):
+            method = "full fine-tuning" if work.trains_all else "fine-tuning with LoRA"
+            task = f"{method} on {work.num_examples} examples of {work.longest_tokens:,} tokens"
+            task += " per step"
+        else:
+            task = f"serving one client per replica with up to {work.context_tokens:,} tokens"
+        model = f"{self.size.params / 1e9:.3g} billion parameters in {len(self.size.blocks)} blocks"
+        lines = [f"This is a prediction for {task}.", f"The model has {model}."]
+        if isinstance(self.result, NotEnoughMemory):
+            return [*lines, str(self.result)]
+        return [*lines, *self.result.reasons]
+
+
+def described_machines(cluster: Cluster) -> list[StageMachine]:
+    """Return the machines of a cluster file. The first one runs the coordinator."""
+    machines: list[StageMachine] = []
+    for kind in cluster.machines:
+        if not (kind.memory_gb and kind.tflops and kind.memory_gb_per_s):
+            raise JobError(
+                "A plan for a language model needs each machine's `memory_gb`, `tflops` and "
+                f"`memory_gb_per_s`. Add them to {kind.name}."
+            )
+        memory_bytes = int(MEMORY_FRACTION * kind.memory_gb * 1e9)
+        speeds = kind.tflops * 1e12, kind.memory_gb_per_s * 1e9
+        for name in kind.names:
+            machine = StageMachine(name, memory_bytes, PROCESS_BYTES, *speeds)
+            if machines:
+                link = cluster.link_between(cluster.machines[0], kind)
+                latency_s, bytes_per_s = link.latency_ms / 1e3, link.mbit_per_s * 1e6 / 8
+                machine = replace(machine, latency_s=latency_s, link_bytes_per_s=bytes_per_s)
+            machines.append(machine)
+    return machines
