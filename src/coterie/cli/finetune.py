@@ -91,6 +91,23 @@ class FinetuneOptions(LearnOptions):
             "Defaults to 0.05, but at most 200 records.",
         ),
     ] = None
+    stages: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Split the model's layers among N agents. By default, a model is split only if it "
+            "does not fit on one agent.",
+        ),
+    ] = None
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            metavar="32|16|8|4",
+            help="Store each frozen weight in this many bits. 8 and 4 save memory, but change the "
+            "model's outputs.",
+        ),
+    ] = None
     trust_remote_code: Annotated[
         bool,
         typer.Option("--trust-remote-code", help="Run Python code that comes with the model."),
@@ -114,6 +131,8 @@ class FinetuneOptions(LearnOptions):
         optional = {
             "validation": _fraction_or_file(self.validation),
             "max_length": self.max_length,
+            "stages": self.stages,
+            "bits": self.bits,
             "trust_remote_code": self.trust_remote_code or None,
         }
         given = {key: value for key, value in optional.items() if value is not None}
@@ -180,7 +199,7 @@ def finetune(
             return
         job = load_job(path)
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        comparison = _Comparison.start(job, prepared, write_output)
+        comparison = _Comparison.start(job, resume_path, prepared, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, comparison.finish)
 
@@ -202,13 +221,21 @@ class _Comparison:
     """Shows the responses to a held-out prompt before and after training."""
 
     prepared: FinetuningJob
-    texts: Mapping[str, str]  # empty if this machine does not train, and may lack the memory
+    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
     write_output: WriteOutput
+    serve_options: list[str] | None = None  # for a model that is split
 
     @classmethod
-    def start(cls, job: Job, prepared: FinetuningJob, write_output: WriteOutput) -> _Comparison:
+    def start(
+        cls, job: Job, resume_path: Path | None, prepared: FinetuningJob, write_output: WriteOutput
+    ) -> _Comparison:
         from coterie.launch.finetune import response_before
+        from coterie.launch.split_choice import is_split
+        from coterie.runs.checkpoint import load_resumable
 
+        saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
+        if is_split(job, saved):
+            return cls(prepared, {}, write_output, _serve_options(job))
         if job.agents.local == 0 or job.engine.kind != "local":
             return cls(prepared, {}, write_output)
         write_output(None, ["Loading the model. The first download can take several minutes."])
@@ -225,8 +252,21 @@ class _Comparison:
             texts["after"] = response_after(run_folder, self.prepared)
             texts["expected"] = self.prepared.sample.expected
         advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"
+        if self.serve_options is not None:
+            arguments = shlex.join([str(run_folder), *self.serve_options])
+            advice = f"Serve the model with: coterie serve {arguments}"
         self.write_output(None, [*_labelled(texts), advice])
         return {"sample": texts} if texts else {}
+
+
+def _serve_options(job: Job) -> list[str]:
+    """Return the options that serve a model with the resources that have trained it."""
+    options = {
+        "--agents": None if job.agents.local == "auto" else job.agents.local,
+        "--memory": job.agents.memory and f"{job.agents.memory / 1e9:g}GB",
+        "--bits": getattr(job.task, "bits", None),
+    }
+    return [text for name, value in options.items() if value for text in (name, str(value))]
 
 
 def _labelled(texts: Mapping[str, str]) -> list[str]:

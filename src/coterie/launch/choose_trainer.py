@@ -23,6 +23,7 @@ from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
 from coterie.launch.result import RunResult
+from coterie.launch.split_choice import is_split
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
@@ -61,14 +62,16 @@ def launch(
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
     setups = setups and with_space_versions(setups, job)
+    has_shards = is_split(job, checkpoint_folder)
     with (
         open_run_folder(job, runs, resume) as run_folder,
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
-        if not is_in_process(job):
+        if not (has_shards or is_in_process(job)):
             return supervise_run(run_folder, resume, trackers.watching(show))
         import_torch()
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
+        train = _run_split if has_shards else train
         with RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
 
@@ -177,6 +180,14 @@ def _run_separate_tasks(
     from coterie.launch.separate_tasks import train_separate_tasks
 
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
+
+
+def _run_split(
+    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+) -> RunEnd:
+    from coterie.launch.split_run import train_split
+
+    return train_split(job, run, resume_point)
 
 
 def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:

@@ -23,7 +23,7 @@ PRESENT_STATES = frozenset({"ready", "healed", "rejoined"})
 GONE_STATES = frozenset({"lost", "refused", "left"})
 STYLES = {
     **dict.fromkeys(("lost", "refused", "error"), "red"),
-    **dict.fromkeys(("warning", "fault", "rejected", "store", "quarantine"), "yellow"),
+    **dict.fromkeys(("warning", "fault", "rejected", "store", "quarantine", "waiting"), "yellow"),
     **dict.fromkeys(("training", "healed", "rejoined", "handover", "moved"), "green"),
 }
 SHOWN_LABELS = {

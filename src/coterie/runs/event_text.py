@@ -327,6 +327,7 @@ _PROBLEM_KINDS = frozenset({"agent", "board_failed", "error", "offence", "stoppe
 # Labels for the event kinds whose stored names would mean little to users.
 _LABELS: Mapping[str, str] = {
     "board_failed": "store",
+    "compression": "links",
     "decision": "plan",
     "doubt": "links",
     "grant": "cores",
@@ -334,6 +335,7 @@ _LABELS: Mapping[str, str] = {
     "kept": "efficiency",
     "noise": "batch size",
     "offence": "rejected",
+    "peak_memory": "memory",
     "placed": "cluster",
     "reach": "network",
     "rehomed": "moved",
@@ -343,7 +345,7 @@ _LABELS: Mapping[str, str] = {
 }
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
-    *("doubt", "takeover", "reach", "waiting", "grant"),
+    *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

@@ -705,6 +705,32 @@ class Outcome(Record, kind="outcome"):
     """The relative error of the predicted speed."""
 
 
+class PeakMemory(Record, kind="peak_memory"):
+    """A plan of a split model has ended, and a process reports its peak memory."""
+
+    decision: int
+    """The number of the decision."""
+    process: str
+    """The agent's name, or "coordinator"."""
+    peak_bytes: int
+    """The most memory that the process has used since it started."""
+    predicted_bytes: int
+    """The highest prediction for the process among the plans so far."""
+    text: str
+    """A description for the screen."""
+
+
+class Compression(Record, kind="compression"):
+    """Encodings of a split model's activations were compared on held-out samples."""
+
+    decision: int
+    """The number of the current decision."""
+    codec: str
+    """The chosen encoding: "int8", "bfloat16" or "exact"."""
+    text: str
+    """A description for the screen."""
+
+
 class Trial(Record, kind="trial"):
     """Another strategy was tried for a short time."""
 

@@ -93,6 +93,18 @@ def capitalize(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
+def split_strategy(num_replicas: int, num_stages: int) -> str:
+    """Name the strategy of a run whose agents hold shards.
+
+    >>> describe_plan(split_strategy(1, 2), {"desk": 8, "pi": 8})
+    'desk and pi train as a pipeline of 2 stages'
+    """
+    if num_stages == 1:
+        return "all-reduce"
+    pipelines = "a pipeline" if num_replicas == 1 else f"{num_replicas} pipelines"
+    return f"{pipelines} of {num_stages} stages"
+
+
 def describe_plan(strategy: str, shares: Mapping[str, float]) -> str:
     """Say which agents train, with which strategy and batch sizes.
 
@@ -107,6 +119,8 @@ def describe_plan(strategy: str, shares: Mapping[str, float]) -> str:
         alone = [f"{agent} trains alone with batch size {size}" for agent, size in sizes.items()]
         return alone[0] if alone else name
     agents = _listed(list(sizes)) if len(sizes) <= MAX_NAMED_AGENTS else f"{len(sizes):,} agents"
+    if name.endswith(" stages"):  # The stages of a pipeline share one batch.
+        return f"{agents} train as {name}"
     if len(set(sizes.values())) == 1:
         batches = f"batch size {sizes.popitem()[1]} each"
     elif len(sizes) <= MAX_NAMED_AGENTS:

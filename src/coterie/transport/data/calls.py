@@ -55,7 +55,7 @@ class CallLost(CoterieError):
 
     def __init__(self, name: str, was_sent: bool) -> None:
         super().__init__(f"{name} disconnected before it responded.")
-        self.was_sent = was_sent
+        self.name, self.was_sent = name, was_sent
 
 
 class CallServer:

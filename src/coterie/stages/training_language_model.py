@@ -1,0 +1,140 @@
+"""The data and the shards with which a split language model is fine-tuned."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import math
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from coterie.config.installed import require_package
+from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.chat_examples import Example
+from coterie.errors import JobError
+from coterie.machine.precision import fastest_dtype
+from coterie.model_split import Shard, Training
+from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
+from coterie.shards.check import check_architecture
+from coterie.shards.size import model_size, trained_layout
+from coterie.shards.tiny_copy import can_pack
+from coterie.shards.weights import ModelSource, open_weights
+from coterie.stages.pool import RemoteAgent
+from coterie.stages.training_task import StageBatch
+from coterie.stages.weights import provide_weights
+from coterie.tasks.language_model.packing import count_labels, input_length, pack
+from coterie.tasks.language_model.task import LanguageModel
+
+
+class SplitLanguageModel:
+    """The `SplitTask` of a causal language model. Creating it reads no weights."""
+
+    def __init__(self, job: Job) -> None:
+        spec = _spec_of(job)
+        self.data = LanguageModel(job.name, spec, job.root)
+        self._source = source = ModelSource.of(spec, job.root)
+        self.size, self.layout = model_size(source, spec.lora), trained_layout(source, spec.lora)
+        self._check_tokens()
+        check_architecture(source)
+        self.work = _work(self.data.examples.train, job.batch, spec)
+        self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
+        self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
+        self.allows_compression = spec.precision != "float32"
+        self.warnings: Sequence[str] = self.data.examples.notes
+        self._can_pack = can_pack(source)
+        self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
+
+    def _check_tokens(self) -> None:
+        examples = (*self.data.examples.train, *self.data.examples.validation)
+        largest = max(example["input_ids"].max() for example in examples)
+        if largest >= self.size.vocabulary_size:
+            raise JobError(
+                f"The data contains the token {largest}, but {self.data.spec.model} has only "
+                f"{self.size.vocabulary_size} embeddings. Use the tokenizer that belongs to the "
+                "model, or resize its embeddings and save it again."
+            )
+
+    def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
+        """Pack training examples. With dropout, each has its own row and therefore its own seed."""
+        return self._pack(self.data.fetch(indices).data, 0 if self._has_dropout else max_tokens)
+
+    def validation_batches(self, max_tokens: int) -> list[StageBatch]:
+        """Pack the held-out examples."""
+        return self._pack(self.data.examples.validation, max_tokens)
+
+    def _pack(self, examples: Sequence[Example], max_tokens: int) -> list[StageBatch]:
+        return [
+            StageBatch(
+                inputs=row.tokens_T,
+                positions=torch.cat([torch.arange(length) for length in row.lengths]),
+                label_positions=row.positions_L,
+                labels=row.labels_L,
+                weight=len(row.labels_L),
+                arguments={"example_lengths": row.lengths},
+            )
+            for row in pack(examples, max_tokens if self._can_pack else 0)
+        ]
+
+    async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
+        """Give an agent the pretrained weights that it lacks, and describe the model."""
+        weights = await asyncio.to_thread(open_weights, self._source)
+        await provide_weights(agent, self._source, stored_names(self._source, shard, weights.index))
+        return self._source.to_json()
+
+    @staticmethod
+    def import_libraries(job: Job) -> None:
+        """Import transformers, and PEFT if the job trains an adapter."""
+        require_package("transformers", "a language model")
+        importlib.import_module("transformers.modeling_utils")
+        if _spec_of(job).lora is not None:
+            require_package("peft", "LoRA")
+            importlib.import_module("peft")
+
+    @staticmethod
+    def build_shard(
+        job: Job, values: Mapping[str, Any], shard: Shard, bits: int, device: str
+    ) -> CausalShard:
+        """Build a shard from the pretrained weights."""
+        spec = _spec_of(job)
+        # The agent's owner has accepted the job, so only the job can allow a model's code.
+        source = ModelSource.from_json({**values, "trust_remote_code": spec.trust_remote_code})
+        dtype = torch.bfloat16 if spec.precision == "bfloat16" else torch.float32
+        if spec.precision == "auto" and device != "cpu":
+            dtype = fastest_dtype(device)
+        options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
+        return build_shard(source, shard, open_weights(source), options)
+
+
+def _spec_of(job: Job) -> LanguageModelSpec:
+    assert isinstance(job.task, LanguageModelSpec)
+    return job.task
+
+
+def _work(examples: Sequence[Example], batch: int, spec: LanguageModelSpec) -> Training:
+    lengths = [input_length(example) for example in examples]
+    return Training(
+        step_tokens=math.ceil(batch * sum(lengths) / len(lengths)),
+        longest_tokens=max(lengths),
+        num_examples=batch,
+        label_fraction=count_labels(examples) / sum(lengths),
+        trains_all=spec.lora is None,
+        bits=spec.bits,
+    )
+
+
+def _has_dropout(config: Mapping[str, Any]) -> bool:
+    """Return whether a configuration makes training random.
+
+    >>> _has_dropout({"attention_dropout": 0.0}), _has_dropout({"text": {"resid_pdrop": 0.1}})
+    (False, True)
+    """
+    return any(
+        _has_dropout(value)
+        if isinstance(value, Mapping)
+        else isinstance(value, float) and value > 0 and re.search("drop|jitter|noise", str(key))
+        for key, value in config.items()
+    )

@@ -1,0 +1,171 @@
+"""Trains a split model, and hides the loss of agents from its caller.
+
+The coordinator keeps a snapshot of the trained state on disk, and a list of the steps since then.
+After a loss it splits the model again, restores the snapshot, and replays those steps with the same
+samples, seeds and hyperparameters.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from coterie.errors import NonFiniteError, TrainingError
+from coterie.runs import events
+from coterie.stages.training_calls import Result, run_all
+from coterie.stages.training_codecs import EXACT
+from coterie.stages.training_compression import choose_codec
+from coterie.stages.training_placement import Placement
+from coterie.stages.training_state import save_stage
+from coterie.stages.training_step import Pipelines
+from coterie.stages.training_task import SplitTask
+from coterie.training.sharded_state import ShardedState
+from coterie.transport.data.calls import CallLost
+
+SNAPSHOT_FRACTION = 0.03  # of the training time
+MAX_LOSSES_IN_A_ROW = 10
+
+
+@dataclass(frozen=True)
+class Step:
+    """Everything that determines an optimizer step, besides the state before it."""
+
+    number: int  # counted from 1
+    indices: Sequence[int]
+    groups: Sequence[Mapping[str, Any]]  # the optimizer's hyperparameters
+    seed: int
+
+
+class SplitLearner:
+    """A model whose shards are on other processes. `state` is a checkpoint to start from."""
+
+    def __init__(
+        self,
+        task: SplitTask,
+        placement: Placement,
+        folder: Path,
+        log: events.Log,
+        state: ShardedState | None = None,
+    ) -> None:
+        self._task, self._placement, self._folder, self._log = task, placement, folder, log
+        self._state, self._steps_since_state = state, list[Step]()
+        self._pipelines: Pipelines | None = None
+        self._cause = "first plan"  # of the next plan
+        self._codec: str | None = None  # It is chosen again after each split and evaluation.
+        self._unsaved_s = self.snapshot_s = 0.0
+        self._lost_at_s: float | None = None
+        self.num_losses, self.longest_pause_s = 0, 0.0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the agents hold the current state."""
+        return self._pipelines is not None
+
+    @property
+    def is_snapshot_due(self) -> bool:
+        """Whether a snapshot costs little compared with the steps that a loss would repeat."""
+        return SNAPSHOT_FRACTION * self._unsaved_s > self.snapshot_s
+
+    async def prepare(self) -> None:
+        """Split the model and load its shards."""
+        await self._surviving(self._current_codec)
+
+    async def step(self, step: Step) -> float:
+        """Take an optimizer step, and return the loss before it.
+
+        Raises:
+            NonFiniteError: If the loss or its gradient is not finite. No weight is changed.
+        """
+        loss, seconds = await self._surviving(functools.partial(self._take, step))
+        self._steps_since_state.append(step)
+        self._unsaved_s += seconds
+        assert self._pipelines is not None
+        report = self._placement.report
+        await report.add_step(self._pipelines, step.number, len(step.indices), seconds)
+        return loss
+
+    async def evaluate(self) -> float:
+        """Return the mean loss on the held-out samples, without compression."""
+        self._codec = None
+        return await self._surviving(
+            lambda pipelines: pipelines.evaluate(self._task.validation_batches(self._micro_tokens))
+        )
+
+    async def snapshot(self) -> ShardedState:
+        """Return the current state, from which later losses are recovered."""
+        if self._state is None or self._steps_since_state:
+            self._unsaved_s = 0.0
+            self._state, self._steps_since_state = await self._surviving(self._fetch_state), []
+        return self._state
+
+    def split_again(self, cause: str) -> None:
+        """Make a new plan before the next operation."""
+        self._pipelines, self._cause = None, cause
+
+    @property
+    def _micro_tokens(self) -> int:
+        assert self._placement.plan is not None
+        return self._placement.plan.micro_tokens
+
+    async def _take(self, step: Step, pipelines: Pipelines) -> tuple[float, float]:
+        """Return the loss of a step and its duration."""
+        codec = await self._current_codec(pipelines)
+        began_s = time.perf_counter()
+        batches = self._task.micro_batches(step.indices, self._micro_tokens)
+        loss, norm = await pipelines.compute_gradient(batches, f"{step.seed}/{step.number}", codec)
+        for name, value in (("loss", loss), ("gradient norm", norm)):
+            if not math.isfinite(value):
+                raise NonFiniteError(
+                    f"The {name} is {value} at step {step.number}. Lower the learning rate, or "
+                    "check the data for invalid samples."
+                )
+        await pipelines.apply_gradient(step.groups, norm, self._task.max_grad_norm)
+        return loss, time.perf_counter() - began_s
+
+    async def _current_codec(self, pipelines: Pipelines) -> str:
+        plan = self._placement.plan
+        if not (plan and plan.is_link_bound and self._task.allows_compression):
+            return EXACT
+        if self._codec is None:
+            held_out = self._task.validation_batches(self._micro_tokens)
+            self._codec, reason = await choose_codec(pipelines, held_out)
+            self._placement.report.log_compression(self._codec, reason)
+        return self._codec
+
+    async def _fetch_state(self, pipelines: Pipelines) -> ShardedState:
+        began_s, state = time.perf_counter(), ShardedState.create(self._folder)
+        await run_all(save_stage(stage, n, state) for n, stage in enumerate(pipelines.replicas[0]))
+        self.snapshot_s = time.perf_counter() - began_s
+        return state
+
+    async def _surviving(self, operation: Callable[[Pipelines], Awaitable[Result]]) -> Result:
+        """Run an operation on the current state, and repeat it if an agent is lost meanwhile."""
+        for _ in range(MAX_LOSSES_IN_A_ROW):
+            try:
+                self._pipelines = self._pipelines or await self._restore()
+                return await operation(self._pipelines)
+            except CallLost as lost:
+                self.num_losses += 1
+                self._lost_at_s = self._lost_at_s or time.monotonic()
+                self.split_again(f"{lost.name} was lost")
+        raise TrainingError(
+            f"Agents were lost {MAX_LOSSES_IN_A_ROW} times without any progress. Most recently, "
+            f"{self._cause}. If its machine runs out of memory, lower --memory."
+        )
+
+    async def _restore(self) -> Pipelines:
+        pipelines = await self._placement.place(self._state, self._cause)
+        self._codec = None
+        for step in self._steps_since_state:
+            await self._take(step, pipelines)
+        if self._lost_at_s is not None:
+            pause_s, self._lost_at_s = time.monotonic() - self._lost_at_s, None
+            self.longest_pause_s = max(self.longest_pause_s, pause_s)
+            for stage in pipelines.stages:
+                self._log(events.Pause(member=stage.agent.name, seconds=pause_s))
+        return pipelines

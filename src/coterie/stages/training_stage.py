@@ -1,0 +1,246 @@
+"""The service with which an agent trains its shard of a split model."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coterie.config.job import parse_job
+from coterie.errors import Aborted
+from coterie.machine.memory_limit import release_freed_memory
+from coterie.model_split import Shard
+from coterie.stages.training_codecs import decode, encode, gradient_codec
+from coterie.stages.training_state import GRADIENT, WEIGHT, packed, unpacked
+from coterie.stages.training_task import TrainedShard, optimizer_factory, split_task_type
+from coterie.stages.wire import Message
+from coterie.stages.worker import StageContext, command
+from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer
+from coterie.training.stage_passes import StagePasses
+from coterie.types import Layout
+
+Command = Callable[["TrainingStage", Message], Message | None]
+
+
+def _of_current_plan(method: Command) -> Command:
+    """Declare a command that is refused if it was sent before the model was split again."""
+
+    @functools.wraps(method)
+    def checked(stage: TrainingStage, request: Message) -> Message:
+        if request.values["version"] != stage.version:
+            raise Aborted("the command belongs to an earlier split")
+        began_s = time.perf_counter()
+        response = method(stage, request) or Message()
+        response.values["compute_s"] = time.perf_counter() - began_s
+        return response
+
+    return command(checked)
+
+
+@dataclass
+class _Held:
+    """A shard and everything that refers to its memory."""
+
+    description: Mapping[str, Any]
+    shard: TrainedShard
+    parameters: Mapping[str, nn.Parameter]
+    optimizer: Optimizer
+    recomputes: bool
+    passes: StagePasses = field(default_factory=StagePasses)
+
+
+class TrainingStage:
+    """Runs the passes and optimizer steps of one shard, in the order that the coordinator sets."""
+
+    _held: _Held
+
+    def __init__(self, context: StageContext) -> None:
+        self._context = context
+        self._job = parse_job({**context.offer["run"], "root": str(context.root)})
+        self._task_type = split_task_type(self._job)
+        self._task_type.import_libraries(self._job)
+        self.version: int | None = None
+
+    @command
+    def load(self, request: Message) -> None:
+        """Build a shard and its optimizer. The old shard is reused if it will be restored."""
+        values, description = request.values, request.values["description"]
+        is_same = self.version is not None and self._held.description == description
+        shard = self._held.shard if is_same and values["will_restore"] else None
+        self.unload(request)
+        if shard is None:
+            place, bits = Shard(**description["shard"]), description["bits"]
+            shard = self._task_type.build_shard(
+                self._job, description["model"], place, bits, self._context.device
+            )
+        parameters = shard.trained_parameters()
+        for parameter in parameters.values():
+            parameter.grad = None
+        layout = Layout(tuple(values["names"]), tuple(map(tuple, values["shapes"])))
+        assert parameters.keys() <= set(layout.names)
+        optimizer = whole_optimizer(optimizer_factory(self._job), layout, parameters)
+        self._held = _Held(description, shard, parameters, optimizer, values["recomputes"])
+        self.version = values["version"]
+        release_freed_memory()
+
+    @command
+    def unload(self, request: Message) -> None:
+        """Free the shard's memory."""
+        if self.version is not None:
+            self.version = None
+            del self._held
+            gc.collect()
+            release_freed_memory()
+
+    # -- passes -----------------------------------------------------------------------------------
+
+    @_of_current_plan
+    def embed(self, request: Message) -> Message:
+        """Return the input of the first block."""
+        with torch.no_grad():
+            return Message(tensors=encode(self._embed(request), request.values["codec"]))
+
+    @_of_current_plan
+    def embed_backward(self, request: Message) -> None:
+        """Accumulate the gradients of the embeddings, whose forward pass is cheap to repeat."""
+        self._held.passes.forward(-1, lambda: self._embed(request))
+        self._held.passes.backward(-1, [decode(request.tensors, self._context.device)])
+
+    @_of_current_plan
+    def forward(self, request: Message) -> Message:
+        """Run the blocks on a micro-batch, and keep what its backward pass needs."""
+        hidden = self._forward(request, functools.partial(self._run_blocks, request))
+        values = {"needs_gradient": hidden.requires_grad}
+        return Message(values, encode(hidden, request.values["codec"]))
+
+    @_of_current_plan
+    def backward(self, request: Message) -> Message:
+        """Accumulate the gradients of a micro-batch, and return that of its input."""
+        gradient = decode(request.tensors, self._context.device)
+        return Message(tensors=self._backward(request, [gradient]))
+
+    @_of_current_plan
+    def loss(self, request: Message) -> Message:
+        """Run both passes of the last stage. The loss is divided by the whole step's weight."""
+
+        def compute(hidden: Tensor | None = None) -> Tensor:
+            hidden = self._run_blocks(request, self._embed(request) if hidden is None else hidden)
+            targets = request.tensors["label_positions"], request.tensors["labels"]
+            return self._held.shard.summed_loss(hidden, *targets) / float(request.values["divisor"])
+
+        loss = self._forward(request, compute)
+        gradient = self._backward(request, None) if loss.requires_grad else {}
+        return Message({"loss": float(loss.detach())}, gradient)
+
+    def _forward(self, request: Message, compute: Callable[..., Tensor]) -> Tensor:
+        values, received = request.values, []
+        if "hidden" in request.tensors:
+            hidden = decode(request.tensors, self._context.device)
+            received.append(hidden.requires_grad_(values["needs_gradient"]))
+        with torch.set_grad_enabled(values["trains"]):
+            (output,) = self._held.passes.forward(values["number"], compute, received)
+        if not output.requires_grad:  # No gradient will come back for it.
+            self._held.passes.backward(values["number"])
+        return output
+
+    def _backward(self, request: Message, gradients: list[Tensor] | None) -> dict[str, Tensor]:
+        found = self._held.passes.backward(request.values["number"], gradients)
+        return encode(found[0], gradient_codec(request.values["codec"])) if found else {}
+
+    def _embed(self, request: Message) -> Tensor:
+        tensors, seed = request.tensors, request.values["seed"]
+        return self._in_mode(request).embed(tensors["inputs"], tensors["positions"], seed=seed)
+
+    def _run_blocks(self, request: Message, hidden: Tensor) -> Tensor:
+        return self._in_mode(request).run_blocks(
+            hidden,
+            request.tensors["positions"],
+            recomputes=self._held.recomputes and request.values["trains"],
+            seed=request.values["seed"],
+            **request.values["arguments"],
+        )
+
+    def _in_mode(self, request: Message) -> TrainedShard:
+        if self._held.shard.model.training != request.values["trains"]:
+            self._held.shard.model.train(request.values["trains"])
+        return self._held.shard
+
+    # -- the optimizer ----------------------------------------------------------------------------
+
+    @_of_current_plan
+    def gradient_norm(self, request: Message) -> Message:
+        """Return the norm of this shard's gradient."""
+        return Message({"norm": float(nn.utils.get_total_norm(self._gradients()))})
+
+    @_of_current_plan
+    def step(self, request: Message) -> None:
+        """Scale the gradients, and take an optimizer step with the given hyperparameters."""
+        assert not self._held.passes, "a backward pass is missing"
+        if (scale := request.values["scale"]) != 1:
+            for gradient in self._gradients():
+                gradient.mul_(scale)
+        set_hyperparameters(self._held.optimizer, unpacked(request.tensors["groups"]))
+        self._held.optimizer.step()
+        self._held.optimizer.zero_grad()
+        release_freed_memory()
+
+    def _gradients(self) -> list[Tensor]:
+        return [each.grad for each in self._held.parameters.values() if each.grad is not None]
+
+    # -- state ------------------------------------------------------------------------------------
+
+    @_of_current_plan
+    def describe(self, request: Message) -> Message:
+        """List each parameter's tensors, and return the optimizer's values that are not tensors."""
+        entries, plain = [], []
+        for name in self._held.parameters:
+            for key, value in self._values_of(name).items():
+                if isinstance(value, Tensor):
+                    entries.append([name, key, value.shape])
+                elif key != GRADIENT:
+                    plain.append([name, key, value])
+        return Message({"entries": entries}, {"plain": packed(plain)})
+
+    @_of_current_plan
+    def read(self, request: Message) -> Message:
+        """Return slices of flattened tensors. A missing gradient counts as zero."""
+        tensors = {}
+        for number, (name, key, _, start, stop) in enumerate(request.values["slices"]):
+            value = self._values_of(name)[key]
+            flat = torch.zeros(stop - start) if value is None else value.reshape(-1)[start:stop]
+            tensors[str(number)] = flat
+        return Message(tensors=tensors)
+
+    @_of_current_plan
+    def write(self, request: Message) -> None:
+        """Overwrite slices of flattened tensors, and create the tensors that do not exist yet."""
+        for number, (name, key, shape, start, stop) in enumerate(request.values["slices"]):
+            flat, parameter = request.tensors[str(number)], self._held.parameters[name]
+            if (value := self._values_of(name).get(key)) is None:
+                device = parameter.device if shape or key == GRADIENT else "cpu"
+                value = torch.zeros(shape, dtype=flat.dtype, device=device)
+                if key == GRADIENT:
+                    parameter.grad = value
+                else:
+                    self._held.optimizer.state[parameter][key] = value
+            value.view(-1)[start:stop] = flat
+
+    @_of_current_plan
+    def finish_restore(self, request: Message) -> None:
+        """Set the optimizer's remaining values, and let it move its state to the right devices."""
+        optimizer = self._held.optimizer
+        for name, key, value in unpacked(request.tensors["plain"]):
+            optimizer.state[self._held.parameters[name]][key] = value
+        optimizer.load_state_dict(optimizer.state_dict())
+
+    def _values_of(self, name: str) -> dict[str, Any]:
+        parameter = self._held.parameters[name]
+        state = self._held.optimizer.state.get(parameter, {})
+        return {WEIGHT: parameter.detach(), GRADIENT: parameter.grad, **state}

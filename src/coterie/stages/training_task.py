@@ -1,0 +1,102 @@
+"""What the training of a split model needs to know about a task."""
+
+from __future__ import annotations
+
+import functools
+import pkgutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from torch import Tensor, nn
+
+from coterie.config.job import Job
+from coterie.model_split import ModelSize, Shard, Training
+from coterie.stages.pool import RemoteAgent
+from coterie.tasks.base import IndexedTask
+from coterie.tasks.references import instantiate
+from coterie.training.shard_optimizer import OptimizerFactory
+from coterie.types import Layout
+
+# They are imported on first use, because they need optional libraries.
+TASK_TYPES = {"language_model": "coterie.stages.training_language_model:SplitLanguageModel"}
+
+
+@dataclass(frozen=True)
+class StageBatch:
+    """A micro-batch, divided by the methods of `TrainedShard` that take its parts."""
+
+    inputs: Tensor  # Its length measures the work.
+    positions: Tensor
+    label_positions: Tensor
+    labels: Tensor
+    weight: float  # the number of terms in its summed loss
+    arguments: Mapping[str, Any] = field(default_factory=dict)  # JSON values for `run_blocks`
+
+
+class TrainedShard(Protocol):
+    """The part of a model that one agent trains."""
+
+    @property
+    def model(self) -> nn.Module: ...
+
+    def embed(self, inputs: Tensor, positions: Tensor, /, *, seed: int) -> Tensor: ...
+
+    def run_blocks(
+        self, hidden: Tensor, positions: Tensor, /, *, recomputes: bool, seed: int
+    ) -> Tensor: ...
+
+    def summed_loss(self, hidden: Tensor, label_positions: Tensor, labels: Tensor, /) -> Tensor: ...
+
+    def trained_parameters(self) -> Mapping[str, nn.Parameter]: ...
+
+
+class SplitTask(Protocol):
+    """A job's data and model. The coordinator creates it, and agents use its static methods."""
+
+    size: ModelSize
+    work: Training
+    layout: Layout  # of the whole model's trained parameters
+    num_stages: int | None
+    max_grad_norm: float | None
+    trains_embedding: bool
+    allows_compression: bool
+    warnings: Sequence[str]
+
+    def __init__(self, job: Job) -> None: ...
+
+    @property
+    def data(self) -> IndexedTask:
+        """The ordinary task, whose model is never built."""
+
+    def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
+        """Divide training samples. With dropout, the result must not depend on `max_tokens`."""
+
+    def validation_batches(self, max_tokens: int) -> list[StageBatch]:
+        """Divide the held-out samples."""
+
+    async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
+        """Give an agent the files of a shard, and return the JSON values for `build_shard`."""
+
+    @staticmethod
+    def import_libraries(job: Job) -> None:
+        """Import what a shard needs, so that the agent's measured memory includes it."""
+
+    @staticmethod
+    def build_shard(
+        job: Job, values: Mapping[str, Any], shard: Shard, bits: int, device: str
+    ) -> TrainedShard:
+        """Build a shard with its initial weights."""
+
+
+def split_task_type(job: Job) -> type[SplitTask]:
+    """Return the class that describes a job's task."""
+    assert job.task is not None
+    found: type[SplitTask] = pkgutil.resolve_name(TASK_TYPES[job.task.kind])
+    return found
+
+
+def optimizer_factory(job: Job) -> OptimizerFactory:
+    """Return the function that creates a job's optimizer."""
+    assert job.optimizer is not None
+    return functools.partial(instantiate, job.optimizer, job.root)

@@ -1,0 +1,293 @@
+"""A split model ends with the weights of a run on one device, also if agents are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.config.job import parse_job
+from coterie.errors import CoterieError
+from coterie.launch import split_run
+from coterie.launch.choose_trainer import launch
+from coterie.launch.split_choice import is_split
+from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.model_split import StageMachine, max_in_flight
+from coterie.runs.audit import audit
+from coterie.runs.event_log import StoredEvents
+from coterie.runs.recorder import RunRecorder
+from coterie.shards.weights import trained_tensors
+from coterie.stages import training_compression, training_learner, training_state
+from coterie.stages.pool import AgentPool, in_process_agent
+from coterie.stages.training_stage import TrainingStage
+from coterie.stages.weights import WeightsService
+from coterie.stages.worker import StageContext
+from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
+
+SLOW = StageMachine("", 10**11, 0, flops_per_s=1e6, read_bytes_per_s=1e9)
+SCHEDULERS = "torch.optim.lr_scheduler"
+ADAMW = {"call": "torch.optim:AdamW", "with": {"lr": 0.01, "eps": 1e-4}}
+ONE_CYCLE = {
+    "call": f"{SCHEDULERS}:OneCycleLR",
+    "with": {"max_lr": 0.01, "total_steps": 9},
+    "every": "step",
+}
+LORA = {"lora": {"rank": 2, "dropout": 0.2, "modules": ["q_proj", "down_proj"]}}
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    """A model with tied embeddings, and 11 training examples of different lengths."""
+    folder, tokenizer = tmp_path_factory.mktemp("split"), byte_tokenizer(None)
+    tokenizer.save_pretrained(folder / "base")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(
+        **sizes, vocab_size=len(tokenizer), num_hidden_layers=3, tie_word_embeddings=True
+    )
+    transformers.LlamaForCausalLM(config).save_pretrained(folder / "base")
+    write(folder, *({"question": f"{n}?", "answer": "ab" * (1 + n)} for n in range(12)))
+    return folder
+
+
+def job_of(root, task=None, **keys):
+    spec = {"model": "base", "train": "chats.jsonl", "lora": None, "max_grad_norm": 0.5}
+    values = {
+        "name": "run",
+        "task": {"kind": "language_model", "precision": "float32", **spec, **(task or {})},
+        "optimizer": ADAMW,
+        "scheduler": ONE_CYCLE,
+        "batch": 6,
+        "until": {"epochs": 2},
+        "agents": (task or {}).get("stages", 1),
+        "root": str(root),
+    }
+    return parse_job(values | keys)
+
+
+def train(root, task=None, resume=None, show=lambda event: None, **keys):
+    return launch(job_of(root, task, **keys), root / "runs", resume, show)
+
+
+def events_of(result, kind):
+    return [e for e in StoredEvents(result.folder / "events.jsonl") if e["kind"] == kind]
+
+
+def assert_same_run(found, expected):
+    assert found.exit_code == 0, found.summary
+    for step in ("best", expected.summary["steps"]):
+        weights, wanted = (trained_tensors(run.folder, step) for run in (found, expected))
+        assert wanted.index.keys() - weights.index.keys() <= {"lm_head.weight"}
+        for name in weights.index:
+            torch.testing.assert_close(weights.read(name), wanted.read(name), atol=2e-6, rtol=1e-5)
+    assert found.summary["metrics"] == pytest.approx(expected.summary["metrics"], rel=1e-5)
+    audited = audit(StoredEvents(found.folder / "events.jsonl"))
+    assert (audited.epochs, audited.is_exact) == ((0, 1), True)
+
+
+class Threads:
+    """Agents in this process. `faults` maps a command and its count to a function of the agent."""
+
+    def __init__(self):
+        self.machine, self.faults, self.counts, self.calls = SLOW, {}, Counter(), []
+
+    @asynccontextmanager
+    async def open_pool(self, settings, on_change):
+        self.pool = AgentPool()
+        self.context = StageContext(root=settings.root, offer=settings.full_offer(""))
+        settings.on_listen("127.0.0.1:0", None)
+        for name in settings.local_names:
+            self.add(name)
+        yield self.pool
+
+    def add(self, name, **changes):
+        services = {"train": TrainingStage, "weights": WeightsService}
+        agent = in_process_agent(name, services, self.context)
+        respond = agent.send
+
+        async def send(frames):
+            command = json.loads(frames[0])[0].removeprefix("train.")
+            self.counts[command] += 1
+            self.calls.append((name, command, sum(map(len, frames[2:]))))
+            self.faults.get((command, self.counts[command]), lambda name: None)(name)
+            return await respond(frames)
+
+        agent.send = send
+        self.pool.add(agent, replace(self.machine, name=name, **changes))
+
+    def kill(self, name):
+        self.pool.remove(name)
+
+
+@pytest.fixture
+def threads(monkeypatch):
+    agents = Threads()
+    monkeypatch.setattr(split_run, "open_pool", agents.open_pool)
+    monkeypatch.setattr(training_state, "MESSAGE_VALUES", 3000)  # slices the embeddings
+    monkeypatch.setattr(training_learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
+    return agents
+
+
+@pytest.fixture(scope="module")
+def on_one_device(root):
+    return train(root)
+
+
+@pytest.mark.parametrize(
+    ("num_stages", "num_agents", "strategy"),
+    [(3, 3, "a pipeline of 3 stages"), (2, 4, "2 pipelines of 2 stages")],
+)
+def test_a_split_trains_like_one_device(
+    root, threads, on_one_device, num_stages, num_agents, strategy
+):
+    result = train(root, {"stages": num_stages}, agents=num_agents)
+    assert result.summary["strategy"] == strategy
+    assert_same_run(result, on_one_device)
+    assert len(events_of(result, "peak_memory")) == num_agents + 1
+    assert not events_of(result, "compression")
+
+
+def test_the_first_stage_runs_ahead_as_far_as_its_memory_was_planned(root, threads):
+    result = train(root, {"stages": 2, **LORA}, until={"steps": 1})
+    first = events_of(result, "decision")[0]["chosen"]["split"]["pipelines"][0][0]["agent"]
+    changes = [{"forward": 1, "backward": -1}.get(c, 0) for n, c, _ in threads.calls if n == first]
+    assert 1 < torch.tensor(changes).cumsum(0).max() <= max_in_flight(1)
+
+
+def test_parameter_groups_and_a_scheduler_by_epoch_survive_a_loss(root, threads):
+    (root / "split_groups.py").write_text(
+        "import torch\n"
+        "def create(ps):\n"
+        "    groups = [{'params': ps[:5], 'lr': 0.03}, {'params': ps[5:]}]\n"
+        "    return torch.optim.Adagrad(groups, lr=0.01, lr_decay=0.5, eps=1e-3)\n"
+    )
+    scheduler = {"call": f"{SCHEDULERS}:ExponentialLR", "with": {"gamma": 0.5}}
+    keys = {"optimizer": "split_groups:create", "scheduler": scheduler}
+    threads.faults["step", 7] = threads.kill
+    assert_same_run(train(root, {"stages": 2}, **keys), train(root, **keys))
+
+
+def test_losses_in_every_phase_change_nothing_even_with_dropout(root, threads):
+    undisturbed = train(root, {"stages": 1, **LORA})
+    threads.counts.clear()
+    moments = [("load", 2), ("step", 4), ("read", 2), ("loss", 42), ("write", 1)]
+    threads.faults = dict.fromkeys(moments[:3], threads.add) | dict.fromkeys(
+        moments[3:], threads.kill
+    )
+    result = train(root, {"stages": 3, **LORA})
+    assert result.summary["kills_survived"] == len(moments)
+    assert_same_run(result, undisturbed)
+
+
+def test_training_waits_for_memory_and_uses_agents_that_join(root, threads, on_one_device):
+    def show(event):
+        if event["kind"] == "waiting" and not event["over"]:
+            asyncio.get_running_loop().call_soon(threads.add, "large")
+
+    threads.faults["step", 2] = lambda name: threads.add(name, memory_bytes=10**6)
+    threads.faults["step", 4] = lambda name: threads.add("fast", flops_per_s=1e8)
+    result = train(root, {"stages": 1}, show=show)
+    assert "of memory is missing" in events_of(result, "waiting")[0]["text"]
+    causes = [event["cause"] for event in events_of(result, "decision")]
+    assert causes == ["first plan", "agent-0 was lost", "fast joined"]
+    assert_same_run(result, on_one_device)
+
+
+def test_a_run_that_is_stopped_without_agents_resumes_from_its_snapshot(
+    root, threads, on_one_device, monkeypatch
+):
+    def stop_without_agents(run):
+        run.is_interrupted = bool(threads.counts and not threads.pool.agents)
+
+    threads.faults["step", 4] = threads.kill
+    with monkeypatch.context() as patch:
+        patch.setattr(RunRecorder, "poll_requests", stop_without_agents)
+        stopped = train(root, {"stages": 1})
+    assert stopped.exit_code == EXIT_INTERRUPTED
+    assert [event["step"] for event in events_of(stopped, "checkpoint")] == [2]
+    assert_same_run(train(root, {"stages": 2}, stopped.folder), on_one_device)
+
+
+def test_a_run_resumes_from_one_device_on_a_split_and_back(root, threads, on_one_device):
+    folder = train(root, until={"steps": 1}).folder
+    train(root, {"stages": 3}, folder, until={"steps": 3})
+    assert_same_run(train(root, resume=folder), on_one_device)
+
+
+@pytest.mark.parametrize(("tolerance", "codec"), [(0.002, "int8"), (-1.0, "exact")])
+def test_slow_links_compress_unless_the_loss_changes(
+    root, threads, on_one_device, monkeypatch, tolerance, codec
+):
+    monkeypatch.setattr(training_compression, "MAX_LOSS_CHANGE", tolerance)
+    threads.machine = replace(SLOW, link_bytes_per_s=100.0)
+    result = train(root, {"stages": 2, "precision": "auto"})
+    assert [event["codec"] for event in events_of(result, "compression")] == [codec, codec]
+    assert result.summary["metrics"] == pytest.approx(on_one_device.summary["metrics"], rel=1e-3)
+
+
+def test_a_diverging_run_fails(root, threads):
+    optimizer = {"call": "torch.optim:SGD", "with": {"lr": 1e30}}
+    result = train(root, {"stages": 2}, optimizer=optimizer, scheduler=None)
+    assert result.exit_code != 0
+    assert "at step 2. Lower the learning rate" in result.summary["error"]
+
+
+@pytest.mark.parametrize(
+    ("task", "keys", "message"),
+    [
+        ({"stages": 2}, {"strategy": "diloco(4)"}, "do not support `strategy`"),
+        ({"stages": 2}, {"agents": 1}, "2 stages need 2 agents"),
+        ({"bits": 8}, {}, "frozen weights"),
+        ({"stages": 2}, {"optimizer": "torch.optim:LBFGS"}, "LBFGS cannot train a split model"),
+        ({"stages": 2}, {}, "does not fit on 2 agents"),
+    ],
+)
+def test_a_refused_job_leaves_no_folder(root, threads, task, keys, message):
+    threads.machine = replace(SLOW, memory_bytes=10**6)
+    with pytest.raises(CoterieError, match=message):
+        train(root, task, name="refused", **keys)
+    assert not (root / "runs" / "refused").exists()
+
+
+def test_only_a_model_that_does_not_fit_is_split_by_default(root):
+    assert not is_split(job_of(root, agents=2))
+    assert not is_split(job_of(root, agents={"local": 1, "memory": "2GB"}))
+    assert is_split(job_of(root, agents={"local": 2, "memory": "100MB"}))
+
+
+def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
+    monkeypatch.chdir(root)
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", None)
+    command = "finetune base chats.jsonl --agents 2 --stages 2 --bits 16 --steps 1 --name big"
+    result = CliRunner().invoke(app, command.split())
+    assert result.exit_code == 0, result.output
+    assert f"coterie serve {Path('runs/big')} --agents 2 --bits 16" in result.output
+    explained = " ".join(CliRunner().invoke(app, ["explain", "big"]).output.split())
+    assert "train as a pipeline of 2 stages" in explained
+    assert "in 16 bits" in explained
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_killed_process_changes_nothing(root, on_one_device):
+    pids = {}
+
+    def show(event):
+        if "pid" in event:
+            pids[event["member"]] = event["pid"]
+        if event["kind"] == "epoch" and event["data_epoch"] == 0:
+            os.kill(pids["agent-1"], signal.SIGKILL)
+
+    result = train(root, {"stages": 2}, show=show)
+    assert result.summary["kills_survived"] == 1
+    assert_same_run(result, on_one_device)
