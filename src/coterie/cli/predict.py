@@ -195,15 +195,23 @@ def _export_folder(
 ) -> tuple[dict[str, Any], list[str]]:
     """Write a folder for `from_pretrained`, and return the report as JSON data and as lines."""
     from coterie.serving.export_folder import export_folder
+    from coterie.serving.export_split import export_split, is_split_run
+    from coterie.serving.language_run import locate_base
     from coterie.serving.load import load_trained
     from coterie.serving.source import Source as ModelSource
 
     warn_if_newer_run(source, runs)
     found = ModelSource.find(source, runs)
-    with recording_reads() as read:
-        trained = load_trained(found, options.step, device="cpu", model=options.model or None)
     folder = out or Path(f"{found.name}-{'merged' if merge else 'huggingface'}")
     replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
-    check_outputs(replaced, [found.path, *read])
-    opener = export_folder(trained, folder, options.use_keys.get("tokenizer"), merge=merge)
+    tokenizer = options.use_keys.get("tokenizer")
+    if is_split_run(found) and not options.model:
+        base = Path(locate_base(found)[0])
+        check_outputs(replaced, [found.path, *base.glob("*")])
+        opener = export_split(found, options.step, folder, tokenizer, merge=merge)
+    else:
+        with recording_reads() as read:
+            trained = load_trained(found, options.step, device="cpu", model=options.model or None)
+        check_outputs(replaced, [found.path, *read])
+        opener = export_folder(trained, folder, tokenizer, merge=merge)
     return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. Load it with {opener}"]

@@ -6,7 +6,8 @@ import copy
 import json
 import shutil
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -26,7 +27,7 @@ from coterie.serving.language_run import load_run_tokenizer, locate_base
 from coterie.serving.load import TrainedModel
 from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
-from coterie.serving.source import ADAPTER_FILE, HUGGINGFACE_FILE
+from coterie.serving.source import ADAPTER_FILE, HUGGINGFACE_FILE, Source
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.images import processor_config
 from coterie.tasks.language_model.model import without_progress_bars
@@ -36,6 +37,7 @@ TOKENIZER_FILES = (
     *("tokenizer_config.json", "tokenizer.json", "tokenizer.model", "vocab.json", "merges.txt"),
     *("special_tokens_map.json", "added_tokens.json"),
 )
+NO_ADAPTER = "This model has no adapter to merge. Remove --merge."
 MERGE_TOLERANCE = 1e-3  # of the largest output
 
 
@@ -56,22 +58,34 @@ def export_folder(
             f"{type(module).__name__} is not a transformers or peft model. Export it with --to "
             "safetensors."
         )
-    _check_same_kind(folder, is_adapter=_is_adapted(module) and not merge)
+    check_same_kind(folder, is_adapter=_is_adapted(module) and not merge)
     if merge:
         module = _merged(module)
     if isinstance(trained.source.spec, LanguageModelSpec) and not _is_adapted(module):
-        _stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
+        stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
     elif merge and is_language_model(module):
         with suppress(JobError):  # A model can be exported without a tokenizer.
-            _stop_at_end_of_turn(module.generation_config, find_tokenizer(trained, tokenizer))
+            stop_at_end_of_turn(module.generation_config, find_tokenizer(trained, tokenizer))
+    with partial_folder(folder) as partial:
+        module.save_pretrained(str(partial))
+        _check_reopened(module, str(partial))
+        _save_tokenizer(trained, tokenizer, str(partial))
+        _save_processing(trained, partial)
+    return opening_call(module, folder)
+
+
+@contextmanager
+def partial_folder(folder: Path) -> Iterator[Path]:
+    """Yield a temporary folder, whose files move into `folder` unless the block fails."""
     with writing(folder), without_progress_bars():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
-            module.save_pretrained(partial)
-            _check_reopened(module, partial)
-            _save_tokenizer(trained, tokenizer, partial)
-            _save_processing(trained, Path(partial))
+            yield Path(partial)
             _move_files(Path(partial), folder)
+
+
+def opening_call(module: Any, folder: Path) -> str:
+    """Return the Python call that opens an exported model or adapter."""
     call = f"{type(base_model(module)).__name__}.from_pretrained"
     if not _is_adapted(module):
         return f"{call}({str(folder)!r})"
@@ -101,7 +115,7 @@ def _base_revision(module: Any) -> str | None:
     return revision
 
 
-def _check_same_kind(folder: Path, is_adapter: bool) -> None:
+def check_same_kind(folder: Path, is_adapter: bool) -> None:
     """Refuse to mix a model and an adapter, because `from_pretrained` might load the old one."""
     if (folder / (HUGGINGFACE_FILE if is_adapter else ADAPTER_FILE)).exists():
         found = "a whole model" if is_adapter else "an adapter"
@@ -111,7 +125,7 @@ def _check_same_kind(folder: Path, is_adapter: bool) -> None:
 def _merged(module: Any) -> Any:
     """Merge an adapter into its base model in float32, because 16 bits would round it away."""
     if not _is_adapted(module):
-        raise JobError("This model has no adapter to merge. Remove --merge.")
+        raise JobError(NO_ADAPTER)
     module = module.float()
     expected = _probe_outputs(module)
     try:
@@ -142,7 +156,7 @@ def _probe_outputs(module: Any) -> Tensor:
     return outputs
 
 
-def _stop_at_end_of_turn(config: Any, tokenizer: Any) -> None:
+def stop_at_end_of_turn(config: Any, tokenizer: Any) -> None:
     """Add the token that ends the trained responses, at which a base model does not stop."""
     known = [config.eos_token_id] if isinstance(config.eos_token_id, int) else config.eos_token_id
     if added := sorted(end_token_ids(tokenizer).difference(known or ())):
@@ -205,8 +219,7 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         huggingface.load_tokenizer(named, source.root).save_pretrained(folder)
         return
     if isinstance(source.spec, LanguageModelSpec):
-        load_run_tokenizer(source).save_pretrained(folder)
-        _copy_tokenizer_files(*locate_base(source), Path(folder))
+        save_run_tokenizer(source, Path(folder))
         return
     reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
     has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may
@@ -215,6 +228,12 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         with suppress(JobError):
             huggingface.load_tokenizer(name, source.root).save_pretrained(folder)
             _copy_tokenizer_files(name, None, Path(folder))
+
+
+def save_run_tokenizer(source: Source, folder: Path) -> None:
+    """Save the tokenizer of a run that has fine-tuned a language model."""
+    load_run_tokenizer(source).save_pretrained(str(folder))
+    _copy_tokenizer_files(*locate_base(source), folder)
 
 
 def _copy_tokenizer_files(name: str, revision: str | None, folder: Path) -> None:

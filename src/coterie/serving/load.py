@@ -262,7 +262,7 @@ def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask
     except JobError as error:
         if model is None:
             raise
-        _say_once(
+        say_once(
             "The policy returns the raw outputs of its network, because its task could not be "
             f"built ({error}). To get actions, pass the task itself as `model`."
         )
@@ -298,7 +298,7 @@ def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights
         except FileNotFoundError:
             if attempt == MAX_TRIES - 1:
                 raise
-    _say_once(stored.note)
+    say_once(stored.note)
     return stored, weights
 
 
@@ -332,6 +332,6 @@ def built_by_user(model: ModelSource, source: Source) -> nn.Module:
 
 
 @functools.cache
-def _say_once(note: str) -> None:
+def say_once(note: str) -> None:
     if note:
         print(f"{WARNING_PREFIX}{note}", file=sys.stderr)

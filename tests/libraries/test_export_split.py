@@ -1,0 +1,78 @@
+"""A run with a sharded checkpoint can be loaded, and is exported without loading its model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import yaml
+from safetensors.torch import load_file
+
+import coterie
+from coterie.runs import checkpoint
+from coterie.serving import export_split, language_run
+from coterie.tasks.language_model.model import adapter_weights, load_base, with_adapter
+from coterie.training.sharded_state import ShardedState
+from tests.libraries.test_export_adapter import export
+from tests.libraries.test_language_model import TOKENS, peft, root, spec, tiny, transformers
+
+__all__ = ["root"]
+pytestmark = pytest.mark.usefixtures("root")
+
+RUN = Path("runs/split")
+load = transformers.AutoModelForCausalLM.from_pretrained
+
+
+def write_run(architecture: str, lora: Any) -> torch.Tensor:
+    """Write a run with randomly changed weights in three shards, and return its logits."""
+    tiny(architecture).bfloat16().save_pretrained("base")
+    task = spec(lora=lora)
+    model = with_adapter(load_base(task, "."), task.lora) if lora else load_base(task, ".")
+    RUN.mkdir(parents=True)
+    job = {"name": "split", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}
+    (RUN / "job.yaml").write_text(yaml.safe_dump({**job, "task": task.model_dump()}))
+    (RUN / "events.jsonl").touch()
+    state = ShardedState.create(RUN)
+    for number, (name, weight) in enumerate(adapter_weights(model).items()):
+        state.add_weight(number % 3, name, weight.data.add_(0.1 * torch.randn_like(weight)))
+    checkpoint.save(RUN, 1, state.files(), {})
+    return model.eval()(TOKENS).logits
+
+
+@pytest.mark.parametrize("lora", [2, None])
+@pytest.mark.parametrize("architecture", ["llama", "gpt2", "gemma3_text", "qwen3_moe"])
+def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypatch):
+    expected = write_run(architecture, lora)
+    torch.testing.assert_close(coterie.load(RUN)(TOKENS).logits, expected)
+    transformers.GenerationConfig(eos_token_id=9).save_pretrained("base")
+    monkeypatch.delattr(language_run, "load_base")
+    monkeypatch.setattr(export_split, "BLOCK_BYTES", 200)
+    result = export("split", "--out", "whole", *(["--merge"] if lora else []))
+    assert result.exit_code == 0, (result.output, result.exception)
+    torch.testing.assert_close(load("whole")(TOKENS).logits, expected, rtol=0, atol=1e-4)
+    assert load_file("whole/model.safetensors").keys() == load_file("base/model.safetensors").keys()
+    assert transformers.GenerationConfig.from_pretrained("whole").eos_token_id == [9, 0]
+    if lora:
+        assert export("split", "--out", "adapter").exit_code == 0
+        base = peft.PeftConfig.from_pretrained("adapter").base_model_name_or_path
+        adapted = peft.PeftModel.from_pretrained(load(base, dtype=torch.float32), "adapter")
+        torch.testing.assert_close(adapted(TOKENS).logits, expected)
+
+
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+@pytest.mark.parametrize(
+    ("lora", "out", "message"),
+    [
+        ({"modules": ["lm_head"]}, "out", "shares its weights"),
+        (None, "out", "no adapter"),
+        (2, "base", "--out"),
+    ],
+)
+def test_a_harmful_merge_is_refused(lora, out, message):
+    write_run("gpt2", lora)
+    result = export("split", "--merge", "--out", out)
+    assert result.exit_code != 0
+    assert message in result.output
+    assert not Path("out").exists()
