@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import signal
@@ -22,6 +23,7 @@ from coterie.launch import split_run
 from coterie.launch.choose_trainer import launch
 from coterie.launch.split_choice import is_split
 from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.machine.memory_limit import own_limit_bytes
 from coterie.model_split import StageMachine, max_in_flight
 from coterie.runs.audit import audit
 from coterie.runs.event_log import StoredEvents
@@ -118,7 +120,7 @@ class Threads:
         async def send(frames):
             command = json.loads(frames[0])[0].removeprefix("train.")
             self.counts[command] += 1
-            self.calls.append((name, command, sum(map(len, frames[2:]))))
+            self.calls.append((name, command))
             self.faults.get((command, self.counts[command]), lambda name: None)(name)
             return await respond(frames)
 
@@ -135,7 +137,9 @@ def threads(monkeypatch):
     monkeypatch.setattr(split_run, "open_pool", agents.open_pool)
     monkeypatch.setattr(training_state, "MESSAGE_VALUES", 3000)  # slices the embeddings
     monkeypatch.setattr(training_learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
-    return agents
+    gc.freeze()  # Each shard that is loaded collects garbage, which would take most of the time.
+    yield agents
+    gc.unfreeze()
 
 
 @pytest.fixture(scope="module")
@@ -160,7 +164,7 @@ def test_a_split_trains_like_one_device(
 def test_the_first_stage_runs_ahead_as_far_as_its_memory_was_planned(root, threads):
     result = train(root, {"stages": 2, **LORA}, until={"steps": 1})
     first = events_of(result, "decision")[0]["chosen"]["split"]["pipelines"][0][0]["agent"]
-    changes = [{"forward": 1, "backward": -1}.get(c, 0) for n, c, _ in threads.calls if n == first]
+    changes = [{"forward": 1, "backward": -1}.get(c, 0) for n, c in threads.calls if n == first]
     assert 1 < torch.tensor(changes).cumsum(0).max() <= max_in_flight(1)
 
 
@@ -235,6 +239,13 @@ def test_slow_links_compress_unless_the_loss_changes(
     assert result.summary["metrics"] == pytest.approx(on_one_device.summary["metrics"], rel=1e-3)
 
 
+def test_a_failing_scheduler_leaves_a_checkpoint(root, threads):
+    scheduler = {**ONE_CYCLE, "with": {"max_lr": 0.01, "total_steps": 2}}
+    error = train(root, {"stages": 1}, scheduler=scheduler).summary["error"]
+    assert error.startswith("The scheduler failed")
+    assert error.endswith("step-2.")
+
+
 def test_a_diverging_run_fails(root, threads):
     optimizer = {"call": "torch.optim:SGD", "with": {"lr": 1e30}}
     result = train(root, {"stages": 2}, optimizer=optimizer, scheduler=None)
@@ -263,6 +274,12 @@ def test_only_a_model_that_does_not_fit_is_split_by_default(root):
     assert not is_split(job_of(root, agents=2))
     assert not is_split(job_of(root, agents={"local": 1, "memory": "2GB"}))
     assert is_split(job_of(root, agents={"local": 2, "memory": "100MB"}))
+
+
+def test_a_whole_model_in_this_process_has_the_memory_limit(root):
+    limits, agents = set(), {"local": 1, "memory": "2GB"}
+    train(root, show=lambda _: limits.add(own_limit_bytes()), agents=agents, until={"steps": 1})
+    assert (limits, own_limit_bytes()) == ({2 * 10**9}, None)
 
 
 def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -24,6 +25,7 @@ from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
 from coterie.launch.result import RunResult
 from coterie.launch.split_choice import is_split
+from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
@@ -72,8 +74,22 @@ def launch(
         import_torch()
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
         train = _run_split if has_shards else train
-        with RunRecorder(run_folder, job, show) as run:
+        with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+@contextmanager
+def _memory_limit(limit_bytes: int | None) -> Iterator[None]:
+    """Apply an agent's memory limit to this process until the block ends."""
+    variables = limit_environment(limit_bytes)
+    earlier = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(earlier)
 
 
 def is_in_process(job: Job) -> bool:

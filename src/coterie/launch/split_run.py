@@ -65,6 +65,9 @@ class _Supervisor:
             return run.finish(INTERRUPTED)
         except CoterieError as error:
             return self._fail(error)
+        except Exception:
+            self._loop.save_snapshot()
+            raise
 
     def _fail(self, error: CoterieError) -> RunEnd:
         text = str(error)

@@ -39,7 +39,7 @@ def encode(hidden: Tensor, codec: str) -> dict[str, Tensor]:
     width = hidden.shape[-1]
     channels_K = hidden.reshape(-1, width).abs().amax(0).topk(min(NUM_OUTLIERS, width)).indices
     rest_TD = F.pad(hidden.float().index_fill(-1, channels_K, 0), (0, -width % GROUP_CHANNELS))
-    rest_TGC = rest_TD.unflatten(-1, (-1, GROUP_CHANNELS))
+    rest_TGC = torch.unflatten(rest_TD, -1, (-1, GROUP_CHANNELS))
     scales_TG = (rest_TGC.abs().amax(-1) / 127).clamp_min(torch.finfo().tiny)
     codes_TD = (rest_TGC / scales_TG[..., None]).round().flatten(-2)[..., :width]
     return {

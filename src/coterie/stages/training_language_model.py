@@ -45,6 +45,8 @@ class SplitLanguageModel:
         self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
         self.allows_compression = spec.precision != "float32"
         self.warnings: Sequence[str] = self.data.examples.notes
+        if spec.precision == "bfloat16" and job.agents.local:  # This device may be slow in it.
+            self.warnings = self.data.remarks(torch.nn.Identity())
         self._can_pack = can_pack(source)
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from coterie.config.job import Job
-from coterie.errors import CheckpointError
+from coterie.errors import CheckpointError, UserCodeError, quoted
 from coterie.stages.training_task import optimizer_factory
 from coterie.tasks.references import instantiate
 from coterie.training.optimizer_state import check_optimizer_kind, step_after_epoch
@@ -30,14 +31,16 @@ class HyperparameterSchedule:
     def end_step(self) -> None:
         """Step a per-step scheduler."""
         if self._every == "step":
-            self._scheduler.step()
+            with _scheduler_errors():
+                self._scheduler.step()
 
     def begin_epoch(self, data_epoch: int, last_loss: float | None = None) -> None:
         """Step a per-epoch scheduler once for each epoch that has ended."""
         while self._data_epoch < data_epoch:
             self._data_epoch += 1
             if self._every == "epoch":
-                step_after_epoch(self._scheduler, last_loss)
+                with _scheduler_errors():
+                    step_after_epoch(self._scheduler, last_loss)
 
     def state(self) -> dict[str, Any]:
         """Return a copy of the state, for `ShardedState.trainer`."""
@@ -63,3 +66,13 @@ class HyperparameterSchedule:
         if self._scheduler and state["scheduler"] is not None:
             self._scheduler.load_state_dict(state["scheduler"])
         self._data_epoch = state["data_epoch"]
+
+
+@contextmanager
+def _scheduler_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        raise UserCodeError(
+            f"The scheduler failed with {quoted(error).rstrip('.')}. Check its arguments."
+        ) from error
