@@ -23,7 +23,7 @@ from coterie.stages.training_task import TrainedShard, optimizer_factory, split_
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer
-from coterie.training.stage_passes import StagePasses
+from coterie.transport.data.stage_passes import StagePasses
 from coterie.types import Layout
 
 Command = Callable[["TrainingStage", Message], Message | None]

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,6 +22,7 @@ from coterie.errors import Aborted, JobError
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data.address_store import NO_LIMIT
 from coterie.transport.data.process_group import GroupBuilder, call_interruptibly, call_or_abort
+from coterie.transport.data.stage_passes import StagePasses
 
 HEADER_LENGTH = 128  # integers that announce the tensors for the next stage
 DTYPES = (
@@ -141,7 +143,7 @@ class _StageBatch:
         self._link, self._stage, self._loss = link, stage, loss
         self._inputs, self._targets = inputs, targets
         self._num_micro = 0
-        self._activations: dict[int, tuple[list[Tensor], list[Tensor]]] = {}
+        self._passes = StagePasses()
         self._loss_parts: list[float] = []
 
     def run(self, micro_batches: int) -> float | None:
@@ -157,19 +159,16 @@ class _StageBatch:
 
     def _forward(self, number: int) -> None:
         received: list[Tensor] = []
-        if self._link.is_first:
-            stage_inputs = [_part(self._inputs, number, self._num_micro)]
-        else:
+        if not self._link.is_first:
             self._num_micro, received = self._link.receive_inputs(_device(self._stage))
-            # A copy, as a stage may start with an operation in place, which leaves forbid.
-            stage_inputs = [value.clone() if value.requires_grad else value for value in received]
-        outputs = self._stage(*stage_inputs)
-        if self._link.is_last:
-            output_tensors = [self._loss_part(outputs, number)]
-        else:
-            output_tensors = list(outputs) if isinstance(outputs, tuple | list) else [outputs]
-            self._link.send_outputs(self._num_micro, output_tensors)
-        self._activations[number] = received, output_tensors
+        outputs = self._passes.forward(number, partial(self._compute, number), received)
+        if not self._link.is_last:
+            self._link.send_outputs(self._num_micro, outputs)
+
+    def _compute(self, number: int, *received: Tensor) -> Any:
+        inputs = [_part(self._inputs, number, self._num_micro)] if self._link.is_first else received
+        outputs = self._stage(*inputs)
+        return self._loss_part(outputs, number) if self._link.is_last else outputs
 
     def _loss_part(self, predictions: Any, number: int) -> Tensor:
         """Return a micro-batch's contribution to the mean loss over the batch."""
@@ -179,17 +178,10 @@ class _StageBatch:
         return loss_part
 
     def _backward(self, number: int) -> None:
-        received, output_tensors = self._activations.pop(number)
-        differentiable = [value for value in output_tensors if value.requires_grad]
-        if self._link.is_last:
-            gradients = [torch.ones_like(value) for value in differentiable]
-        else:
-            gradients = self._link.receive_gradients(differentiable)
-        torch.autograd.backward(differentiable, gradients)
-        for value in received:
-            if value.requires_grad:
-                grad = torch.zeros_like(value) if value.grad is None else value.grad
-                self._link.send(self._link.index - 1, grad)
+        outputs = self._passes.differentiable_outputs(number)
+        gradients = None if self._link.is_last else self._link.receive_gradients(outputs)
+        for gradient in self._passes.backward(number, gradients):
+            self._link.send(self._link.index - 1, gradient)
 
 
 class _StageLink:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,7 +32,9 @@ class StagePasses:
     ) -> list[Tensor]:
         """Call `compute` with the leaf tensors from the previous stage, and return its outputs."""
         # A stage may start with an in-place operation, which autograd forbids on leaves.
-        result = compute(*(value.clone() if value.requires_grad else value for value in received))
+        result: Any = compute(
+            *(value.clone() if value.requires_grad else value for value in received)
+        )
         outputs = list(result) if isinstance(result, tuple | list) else [result]
         self._in_flight[number] = received, outputs
         return outputs
