@@ -30,6 +30,7 @@ def make_hello(name: str, endpoint: str, device: str) -> Hello:
         pid=os.getpid(),
         cores=granted_cores(),
         memory_bytes=device_free_bytes(device),
+        limit_bytes=own_limit_bytes(),
         allowed_bytes=own_limit_bytes() and free_bytes(device),
         device=device_id(device),
         endpoint=endpoint,

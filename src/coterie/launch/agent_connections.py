@@ -108,6 +108,8 @@ class AgentConnections:
             )
         else:
             self._memory.forget(hello.name)
+            if hello.device == "cpu":  # Heartbeats do not report the memory of a GPU.
+                self._memory.limits_bytes[hello.name] = hello.limit_bytes
             self._identities[hello.name] = identity
             self._names = {i: n for n, i in self._identities.items()}
 

@@ -24,6 +24,7 @@ from coterie.leases import (
     subtract_spans,
 )
 from coterie.machine.signals import call_on_interrupt
+from coterie.machine.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.runs import checkpoint, events
 from coterie.runs.checkpoint import LoadedCheckpoint
@@ -62,6 +63,8 @@ class SingleDeviceRun:
         self._data_warnings = Remarks(self.learner)
         self._stream = sample_order_of(self.learner.task, self.job.seed)
         self._memory = MemoryEvents(self.run.log)
+        if best_device() == "cpu":
+            self._memory.limits_bytes[AGENT_NAME] = self.job.agents.memory
         self._num_samples = 0
         self._resumed: LoadedCheckpoint | None = None
         self._recent_loss, self._speed = RecentLoss(), RecentSpeed()

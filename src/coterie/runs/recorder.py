@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, Protocol, Self
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.config.support import ignored_settings
-from coterie.errors import EXIT_FAILED, CoterieError, quoted
+from coterie.errors import EXIT_FAILED, CoterieError, format_size, quoted
 from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.runs import checkpoint, events
 from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
@@ -324,9 +324,15 @@ class MemoryEvents:
     log: events.Log
     clock: Callable[[], float] = time.monotonic
     _logged: dict[str, tuple[float, int]] = field(default_factory=dict)  # seconds and bytes
+    limits_bytes: dict[str, int | None] = field(default_factory=dict)  # each is reported once
 
     def record(self, name: str, used_bytes: int) -> None:
         """Record a measurement, and log it if it differs enough from the last logged one."""
+        if (limit_bytes := self.limits_bytes.get(name)) and used_bytes > limit_bytes:
+            del self.limits_bytes[name]
+            used, limit = format_size(used_bytes, "GB"), format_size(limit_bytes, "GB")
+            text = f"{name} uses {used} of memory, which exceeds its limit of {limit}."
+            self.log(events.RunWarning(text=f"{text} Raise --memory, or use a smaller batch."))
         now_s, (last_s, last_bytes) = self.clock(), self._logged.get(name, (-math.inf, 0))
         has_changed = abs(used_bytes - last_bytes) > MIN_MEMORY_CHANGE * last_bytes
         if has_changed and now_s - last_s >= MEMORY_INTERVAL_S:

@@ -100,7 +100,8 @@ class Hello(WireMessage):
     torch_version: str = ""
     machine_id: str = ""  # tells apart machines in separate networks that share an address
     version: str = ""  # Coterie's version
-    allowed_bytes: Count | None = None  # what is left of `--memory`
+    limit_bytes: Count | None = None  # from `--memory`
+    allowed_bytes: Count | None = None  # the part of the limit that is still free
 
 
 class TaskReady(WireMessage):
