@@ -39,6 +39,7 @@ class PoolSettings:
     root: Path = Path()
     service: str = "agent"
     device: str = ""  # of the local agents
+    command: Sequence[str] = ()  # starts another kind of local agent, followed by its name
     restarts: bool = True
     speeds: Sequence[float] | None = None
     job: Job | None = None  # Joining machines check the code that it names.
@@ -118,6 +119,8 @@ def _commands(
         ]
         for name in settings.local_names
     }
+    if settings.command:
+        arguments = {name: [*settings.command, name] for name in settings.local_names}
     offer = json.dumps(settings.full_offer(address)).encode()
     shared = share_machine(arguments, parent_line(address, settings.keys.join_key) + offer)
     extra = limit_environment(settings.memory_bytes)
