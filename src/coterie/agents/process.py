@@ -22,6 +22,7 @@ from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.user_loop.script import ScriptContext, run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
+from coterie.agents.whole_model import check_memory_limit
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
@@ -39,6 +40,7 @@ from coterie.errors import (
 )
 from coterie.machine.addresses import address_towards
 from coterie.machine.cpu_quota import make_cores_reader
+from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.parent_process import ProcessWatchdog
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
@@ -266,6 +268,7 @@ def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
 
 
 def _build_learner(job: Job) -> ModelLearner:
+    check_memory_limit(job, own_limit_bytes())
     with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
         with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
             setup = setup_from_job(job, best_device())

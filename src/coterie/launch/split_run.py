@@ -15,6 +15,7 @@ from coterie.machine.signals import call_on_interrupt
 from coterie.runs import events
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
+from coterie.runs.process_logs import trim_logs
 from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
 from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.stages.open_pool import PoolSettings, open_pool
@@ -53,6 +54,7 @@ class _Supervisor:
             mark_alive()
             run.poll_requests()
             run.log_written()
+            trim_logs(run.folder)
             if run.is_interrupted and not self._loop.can_save:
                 break
             await asyncio.wait([training], timeout=REQUEST_INTERVAL_S)
@@ -86,6 +88,7 @@ class _Supervisor:
             memory_bytes=job.agents.memory,
             root=Path(job.root),
             service="train",
+            log_folder=self._run.folder,
             speeds=job.agents.speeds,
             job=job,
             listen=job.listen,

@@ -5,7 +5,9 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import psutil
 
@@ -21,6 +23,7 @@ from coterie.machine.resources import (
 
 LIMIT_VARIABLE = "COTERIE_MEMORY_BYTES"
 MIN_BYTES = 10**6  # A smaller number lacks its unit.
+CHECK_INTERVAL_S = 0.01
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([kmgt])(i?))?b?")
 
 
@@ -77,3 +80,25 @@ def release_freed_memory() -> None:
     """Return freed memory to the system, which the GNU C library would otherwise keep."""
     with suppress(AttributeError, OSError, TypeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
+
+
+@contextmanager
+def releasing_above(resident_bytes: int) -> Iterator[None]:
+    """Release freed memory whenever this process grows beyond a size, until the block ends.
+
+    The GNU C library reuses freed tensors poorly, so a backward pass can hold several times the
+    memory that it needs. Releasing every tensor at once would cost far more page faults.
+    """
+    has_ended = threading.Event()
+
+    def watch() -> None:
+        process = psutil.Process()
+        while not has_ended.wait(CHECK_INTERVAL_S):
+            if process.memory_info().rss > resident_bytes:
+                release_freed_memory()
+
+    threading.Thread(target=watch, name="memory", daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()

@@ -25,7 +25,11 @@ COMMON_FIELDS = frozenset({"seq", "time_s", "kind", "decision"})
 # Events between decisions.
 OBSERVATION_KINDS = frozenset({"trust", "grant", "doubt", "reach", "waiting", "quarantine"})
 # Events that belong to a decision, and the key under which it lists their texts.
-LISTED_KINDS = {"trial": "trials", "handover": "handovers", "kept": "kept"}
+LISTED_KINDS = {
+    "trial": "trials",
+    "handover": "handovers",
+    **dict.fromkeys(("kept", "peak_memory", "compression"), "kept"),
+}
 
 
 def explain(events: Iterable[Event]) -> list[dict[str, Any]]:

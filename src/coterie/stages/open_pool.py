@@ -18,6 +18,7 @@ from coterie.config.job import Job
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.throttle import Throttle, core_quotas, make_throttles
+from coterie.runs.process_logs import LOG_SUFFIX
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent
 from coterie.stages.processes import ReplicaCommand, ReplicaProcesses, parent_line, share_machine
@@ -40,6 +41,7 @@ class PoolSettings:
     service: str = "agent"
     device: str = ""  # of the local agents
     command: Sequence[str] = ()  # starts another kind of local agent, followed by its name
+    log_folder: Path | None = None  # for the output of local agents
     restarts: bool = True
     speeds: Sequence[float] | None = None
     job: Job | None = None  # Joining machines check the code that it names.
@@ -126,8 +128,10 @@ def _commands(
     extra = limit_environment(settings.memory_bytes)
     if throttles:  # Threads that wait for each other would use up the quota.
         extra["OMP_NUM_THREADS"] = "1"
+    logs = {n: settings.log_folder / f"{n}{LOG_SUFFIX}" for n in shared if settings.log_folder}
     return {
-        n: replace(each, environment={**each.environment, **extra}) for n, each in shared.items()
+        n: replace(each, environment={**each.environment, **extra}, log=logs.get(n))
+        for n, each in shared.items()
     }
 
 

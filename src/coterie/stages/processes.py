@@ -8,8 +8,9 @@ import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import RestartCounter, describe_exit
@@ -27,6 +28,7 @@ class ReplicaCommand:
     arguments: Sequence[str]
     standard_input: bytes
     environment: Mapping[str, str]
+    log: Path | None = None  # receives its output in place of this process's terminal
 
 
 def parent_line(address: str, key: JoinKey) -> bytes:
@@ -93,8 +95,8 @@ class ReplicaProcesses:
             can_restart = starts.record_exit(time.monotonic()) and exit_code != EXIT_REFUSED
             if not (can_restart and self.restarts) and not self.has_served():
                 raise JobError(
-                    f"{name} {describe_exit(exit_code)} before it could open the model. See its "
-                    "output above for the reason."
+                    f"{name} {describe_exit(exit_code)} before it could open the model. See "
+                    f"{command.log or 'its output above'} for the reason."
                 )
             if not self.restarts:
                 self.report(name, describe_exit(exit_code))
@@ -117,12 +119,16 @@ def restart_pause_s(num_starts: int) -> float:
 
 async def _run(command: ReplicaCommand) -> int:
     """Run a replica until it exits, and kill it if this task is cancelled."""
-    process = await asyncio.create_subprocess_exec(
-        *command.arguments,
-        stdin=asyncio.subprocess.PIPE,
-        env={**os.environ, **command.environment},
-        start_new_session=True,  # Signals to this process group must not reach it.
-    )
+    with ExitStack() as stack:
+        log = stack.enter_context(command.log.open("ab")) if command.log else None
+        process = await asyncio.create_subprocess_exec(
+            *command.arguments,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=log,
+            stderr=log,
+            env={**os.environ, **command.environment},
+            start_new_session=True,  # Signals to this process group must not reach it.
+        )
     assert process.stdin is not None
     try:
         with suppress(OSError):  # it has ended already

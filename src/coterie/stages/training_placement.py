@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from coterie.model_split import PlannedStage, SplitPlan, Training
+from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.runs import events
 from coterie.stages.pool import AgentPool, RemoteAgent
@@ -19,6 +20,8 @@ from coterie.stages.training_step import Pipelines
 from coterie.stages.training_task import SplitTask
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
+
+SLACK_FACTOR = 1.08  # A stage may keep freed memory up to this multiple of its predicted peak.
 
 
 class Placement:
@@ -75,7 +78,9 @@ class Placement:
 
     async def _load(self, stage: RemoteStage, planned: PlannedStage, will_restore: bool) -> None:
         model = await self._task.provide(stage.agent, planned.shard)
+        limit_bytes = self._limit_bytes[planned.agent] / SAFETY_FACTOR
         values = {
+            "target_bytes": int(min(SLACK_FACTOR * planned.peak_bytes, limit_bytes)),
             "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
             "recomputes": planned.recomputes,
             "will_restore": will_restore,

@@ -6,6 +6,7 @@ import functools
 import gc
 import time
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,7 +16,7 @@ from torch.optim import Optimizer
 
 from coterie.config.job import parse_job
 from coterie.errors import Aborted
-from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.model_split import Shard
 from coterie.stages.training_codecs import decode, encode, gradient_codec
 from coterie.stages.training_state import GRADIENT, WEIGHT, packed, unpacked
@@ -37,7 +38,8 @@ def _of_current_plan(method: Command) -> Command:
         if request.values["version"] != stage.version:
             raise Aborted("the command belongs to an earlier split")
         began_s = time.perf_counter()
-        response = method(stage, request) or Message()
+        with releasing_above(stage.target_bytes) if stage.target_bytes else nullcontext():
+            response = method(stage, request) or Message()
         response.values["compute_s"] = time.perf_counter() - began_s
         return response
 
@@ -67,6 +69,7 @@ class TrainingStage:
         self._task_type = split_task_type(self._job)
         self._task_type.import_libraries(self._job)
         self.version: int | None = None
+        self.target_bytes = 0  # of resident memory, if the shard is on the CPU
 
     @command
     def load(self, request: Message) -> None:
@@ -88,6 +91,7 @@ class TrainingStage:
         optimizer = whole_optimizer(optimizer_factory(self._job), layout, parameters)
         self._held = _Held(description, shard, parameters, optimizer, values["recomputes"])
         self.version = values["version"]
+        self.target_bytes = values["target_bytes"] if self._context.device == "cpu" else 0
         release_freed_memory()
 
     @command

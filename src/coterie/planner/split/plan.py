@@ -39,6 +39,7 @@ MIN_GAIN_PER_AGENT = 1.02
 MIN_GAIN_OF_CHANGE = 1.15  # Moving a cut costs the time to load weights.
 MAX_CACHED_CONTEXTS = 16
 SHORTAGE_STEP_BYTES = 10**7
+LENGTH_STEP_TOKENS = 64
 # The cuts minimise the sum of the stages' times to this power. A high power balances a pipeline,
 # whereas a power near 1 fills the fastest machine first, which suits a single request.
 TRAINING_POWER, GENERATION_POWER = 8.0, 1.1
@@ -105,7 +106,23 @@ def _shortage(
     extra_bytes = extras[bisect.bisect_left(extras, True, key=fits)]
     missing_bytes = extra_bytes * (num_stages or len(known))
     text = describe_shortage(work, len(machines), missing_bytes, extra_bytes, num_stages)
+    if isinstance(work, Training) and (length := _fitting_length(size, work, known, num_stages)):
+        text += f" The model also fits with shorter examples: --max-length {length}"
     return NotEnoughMemory(text, missing_bytes)
+
+
+def _fitting_length(
+    size: ModelSize, work: Training, machines: Sequence[StageMachine], num_stages: int | None
+) -> int:
+    """Return the length to which examples would have to be truncated, or 0 if none fits."""
+
+    def fits(length: int) -> bool:
+        step_tokens = min(work.step_tokens, length * work.num_examples)
+        shorter = replace(work, longest_tokens=length, step_tokens=step_tokens)
+        return any(_Search(size, shorter).plans(machines, num_stages, None, max_replicas=1))
+
+    lengths = range(LENGTH_STEP_TOKENS, work.longest_tokens, LENGTH_STEP_TOKENS)
+    return LENGTH_STEP_TOKENS * bisect.bisect_left(lengths, True, key=lambda n: not fits(n))
 
 
 def _layouts(
