@@ -126,6 +126,6 @@ class SplitPlan:
         return tuple(stage for pipeline in self.pipelines for stage in pipeline)
 
 
-def max_in_flight(num_later_stages: int) -> int:
-    """Return the micro-batches that a stage may keep: those of 1F1B, and one to hide transfers."""
-    return num_later_stages + 2 if num_later_stages else 1
+def max_in_flight(num_later_stages: int, num_spare: int = 1) -> int:
+    """Return how many micro-batches a stage may keep under 1F1B. Spare ones hide transfers."""
+    return num_later_stages + 1 + num_spare if num_later_stages else 1

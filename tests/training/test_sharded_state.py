@@ -63,6 +63,12 @@ def test_a_state_is_restored_even_after_its_checkpoint_was_pruned(tmp_path):
     assert state.trainer == {"param_group": {"betas": (0.9, 0.99)}}
 
 
+def test_a_run_that_needs_whole_files_does_not_resume_without_them(tmp_path):
+    checkpoint.save(tmp_path, 7, two_shards(tmp_path).files(), {})
+    with pytest.raises(CheckpointError, match="holds a split model"):
+        checkpoint.load_resumable(tmp_path)
+
+
 def test_the_best_weights_are_one_ordinary_file(tmp_path):
     score = best_weights.BestScore("test_loss", 1.0, True, {"test_loss": 1.0}, 7, 1.0)
     data = two_shards(tmp_path).weights_file(score.to_metadata())

@@ -115,13 +115,19 @@ def load_resumable(path: Path, reads_files: bool = True) -> tuple[LoadedCheckpoi
     """
     folder, *older = _candidates(path.absolute())
     try:
-        return _load(folder, reads_files), ""
+        saved, warning = _load(folder, reads_files), ""
     except CheckpointError as damage:
         good = _first_good(older)
         if folder == path.absolute() or good is None:
             raise _damage_error(damage, good) from damage
         warning = f"{damage} Resuming from {good.name}, the newest good checkpoint."
-        return _load(good, reads_files), warning
+        saved = _load(good, reads_files)
+    if reads_files and is_sharded(saved.folder):
+        raise CheckpointError(
+            f"{saved.folder} holds a split model, which this kind of run cannot load. Resume its "
+            "own job with `coterie train`."
+        )
+    return saved, warning
 
 
 def is_sharded(folder: Path) -> bool:

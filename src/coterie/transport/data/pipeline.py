@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import Aborted, JobError
+from coterie.model_split import max_in_flight
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data.address_store import NO_LIMIT
 from coterie.transport.data.process_group import GroupBuilder, call_interruptibly, call_or_abort
@@ -120,12 +121,14 @@ class PipelineTransport:
 def schedule_1f1b(index: int, num_stages: int, num_micro: int) -> list[tuple[bool, int]]:
     """Return a stage's forward (True) and backward (False) passes, each with its micro-batch.
 
+    The order is fixed in advance, because a stage can wait for only one neighbour at a time.
+
     >>> schedule_1f1b(0, 2, 2)
     [(True, 0), (True, 1), (False, 0), (False, 1)]
     >>> schedule_1f1b(1, 2, 2)
     [(True, 0), (False, 0), (True, 1), (False, 1)]
     """
-    num_warmup = min(num_stages - 1 - index, num_micro)
+    num_warmup = min(max_in_flight(num_stages - 1 - index, num_spare=0) - 1, num_micro)
     passes = [(True, number) for number in range(num_warmup)]
     for number in range(num_micro):
         if num_warmup + number < num_micro:

@@ -1,0 +1,64 @@
+"""One host of a baseline for split training: the whole model alone, or a rank of FSDP2.
+
+It prints a line when it is ready, waits for a line, and then prints its seconds per step.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.tasks.language_model.task import LanguageModel
+
+
+def shard_with_fsdp(model: Any) -> None:
+    dist.init_process_group("gloo", timeout=timedelta(hours=1))
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    for block in model.get_base_model().model.layers:
+        fully_shard(block, mesh=mesh)
+    fully_shard(model, mesh=mesh)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("arm", choices=("alone", "fsdp2"))
+    parser.add_argument("task", type=LanguageModelSpec.model_validate_json)
+    parser.add_argument("batch", type=int)
+    parser.add_argument("steps", type=int)
+    args = parser.parse_args()
+    task = LanguageModel("baseline", args.task, ".")
+    model = task.build()
+    examples = task.examples.train[: args.batch]
+    tokens_BT = torch.stack([torch.from_numpy(each["input_ids"]) for each in examples])
+
+    def backward(tokens_BT: torch.Tensor) -> None:
+        logits = model(input_ids=tokens_BT[:, :-1], use_cache=False).logits.flatten(0, 1)
+        torch.nn.functional.cross_entropy(logits, tokens_BT[:, 1:].flatten()).backward()
+
+    model.set_attn_implementation("sdpa")
+    backward(tokens_BT[:1, :8])  # warms up
+    model.zero_grad()
+    if args.arm == "fsdp2":
+        shard_with_fsdp(model)
+    optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad])
+    print("ready", flush=True)
+    input()
+    began_s = time.perf_counter()
+    for _ in range(args.steps):
+        backward(tokens_BT)
+        optimizer.step()
+        optimizer.zero_grad()
+    print((time.perf_counter() - began_s) / args.steps, flush=True)
+    input()  # The other ranks may still need this one's connections.
+
+
+if __name__ == "__main__":
+    main()
