@@ -18,10 +18,10 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.model_split import Shard
-from coterie.shards.loading import ENDS, load_shard, own_groups
+from coterie.shards.loading import load_shard, own_groups
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import Forward, PartialPasses
-from coterie.shards.skeleton import empty_model, own_tensors
+from coterie.shards.skeleton import ENDS, empty_model, own_tensors
 from coterie.shards.tiny_copy import can_pack
 from coterie.shards.weights import ModelSource, StoredTensors
 from coterie.tasks.huggingface import base_model

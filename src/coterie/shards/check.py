@@ -80,13 +80,15 @@ def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | No
 def _compare_training(
     whole: Any, shards: Sequence[CausalShard], tokens_T: Tensor
 ) -> Iterator[_Comparison]:
-    positions_T, labels_T = torch.arange(NUM_TOKENS), tokens_T.roll(-1)
-    logits = whole(**row_arguments(tokens_T, [NUM_TOKENS])).logits
+    lengths = [2, NUM_TOKENS - 2] if shards[0].can_pack else [NUM_TOKENS]
+    positions_T, labels_T = torch.cat([torch.arange(n) for n in lengths]), tokens_T.roll(-1)
+    examples = torch.split(tokens_T, lengths)
+    logits = torch.cat([whole(**row_arguments(each, [len(each)])).logits for each in examples], 1)
     hidden = shards[-1].embed(tokens_T, positions_T)
     for shard in shards:
-        hidden = shard.run_blocks(hidden, positions_T, recomputes=True)
+        hidden = shard.run_blocks(hidden, positions_T, recomputes=True, example_lengths=lengths)
     yield "its logits", shards[-1].logits(hidden[:, 1:]), logits[:, 1:]
-    split_loss = shards[-1].summed_loss(hidden, positions_T, labels_T) / NUM_TOKENS
+    split_loss = shards[-1].summed_loss(hidden, torch.arange(NUM_TOKENS), labels_T) / NUM_TOKENS
     torch.autograd.backward([F.cross_entropy(logits[0], labels_T), split_loss])
     found = {name: p.grad for shard in shards for name, p in shard.trained_parameters().items()}
     for name, parameter in whole.named_parameters():

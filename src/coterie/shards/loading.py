@@ -14,6 +14,7 @@ from coterie.shards.frozen import freeze
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import seeded
 from coterie.shards.skeleton import (
+    ENDS,
     empty_model,
     empty_other_blocks,
     own_tensors,
@@ -25,7 +26,6 @@ from coterie.shards.stored_layout import StoredGroup, stored_groups
 from coterie.shards.weights import ModelSource, StoredTensors
 from coterie.tasks.language_model.model import adapter_weights, blocks_of, initialize_adapter
 
-ENDS = Shard(0, 0, has_ends=True)
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
 
 

@@ -50,13 +50,14 @@ class _Pass:
     recomputes: bool = False
     stop_before: int | None = None
     num_calls: int = 0
+    states: list[Tensor] | None = None  # collects the hidden states of a whole pass
 
 
 class PartialPasses:
     """Takes over a model's blocks, which must run once each and pass on only a hidden state."""
 
     def __init__(self, model: nn.Module, blocks: Sequence[nn.Module], own: range) -> None:
-        self._model, self._own, self._num_blocks = model, own, len(blocks)
+        self._model, self.own, self._num_blocks = model, own, len(blocks)
         self._pass: _Pass | None = None
         self._tuple_length = 0
         for index, block in enumerate(blocks):
@@ -84,13 +85,19 @@ class PartialPasses:
 
     def through(self, forward: Forward, hidden: Tensor, recomputes: bool, seed: int) -> Tensor:
         """Run the own blocks. With `recomputes`, autograd keeps only the input of each."""
-        if self._own:
-            hidden = self._run(forward, _Pass(hidden, self._own, seed, recomputes))
+        if self.own:
+            hidden = self._run(forward, _Pass(hidden.clone(), self.own, seed, recomputes))
         return hidden
 
     def after(self, forward: Forward, hidden: Tensor, seed: int = 0) -> Any:
         """Return the model's output, given the output of its last block."""
-        return self._run(forward, _Pass(hidden, range(0), seed))
+        return self._run(forward, _Pass(hidden.clone(), range(0), seed))
+
+    def whole(self, forward: Forward, seed: int = 0) -> tuple[Any, list[Tensor]]:
+        """Return the model's output, and its hidden states before and after each block."""
+        states: list[Tensor] = []
+        current = _Pass(None, range(self._num_blocks), seed, states=states)
+        return self._run(forward, current), states
 
     def _run(self, forward: Forward, current: _Pass) -> Any:
         self._pass = current
@@ -118,11 +125,16 @@ class PartialPasses:
             raise _Finished
         if index and args[0] is not current.hidden:
             raise _not_a_chain()
+        if index == 0 and current.states is not None:
+            current.hidden = args[0]
+            current.states.append(args[0].clone())
         if index in current.blocks:
             current.hidden = self._compute(
                 index, lambda hidden: forward(hidden, *args[1:], **kwargs), current
             )
-            if index == current.blocks[-1]:
+            if current.states is not None:
+                current.states.append(current.hidden.clone())
+            elif index == current.blocks[-1]:
                 raise _Finished
         if self._tuple_length:
             return current.hidden, *[None] * (self._tuple_length - 1)
@@ -130,13 +142,14 @@ class PartialPasses:
 
     def _compute(self, index: int, block: Callable[[Tensor], Any], current: _Pass) -> Any:
         seed, is_training = current.seed, self._model.training
+        recomputes = current.recomputes and torch.is_grad_enabled()
 
         def compute(hidden: Tensor) -> Any:
             with seeded(seed, index) if is_training else nullcontext():
-                outputs = block(hidden)
+                outputs = block(hidden.clone() if recomputes else hidden)  # it may work in place
             return outputs if isinstance(outputs, Tensor) else outputs[0]
 
-        if not (current.recomputes and torch.is_grad_enabled()):
+        if not recomputes:
             return compute(current.hidden)
         return checkpoint(compute, current.hidden, use_reentrant=False, preserve_rng_state=False)
 

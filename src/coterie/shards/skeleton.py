@@ -16,6 +16,8 @@ from coterie.shards.passes import seeded
 from coterie.shards.weights import ModelSource
 from coterie.tasks.language_model.model import with_adapter
 
+ENDS = Shard(0, 0, has_ends=True)
+
 
 def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     """Return a causal language model on the meta device, where its weights take no memory."""

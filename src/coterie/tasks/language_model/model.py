@@ -80,6 +80,7 @@ def with_adapter(base: Any, lora: LoraSpec, revision: str | None = None) -> Any:
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it for each layer
+            warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
             warnings.simplefilter("ignore", FutureWarning)  # about PEFT's calls to transformers
             return peft.get_peft_model(shared, config, revision=revision)
     except (ValueError, TypeError) as error:

@@ -110,7 +110,13 @@ class LanguageModel:
 
     def _load(self, dtype: torch.dtype) -> nn.Module:
         model: Any = load_base(self.spec, self.root, dtype).to(best_device())
-        num_embeddings = len(model.get_input_embeddings().weight)
+        self.check_tokens(len(model.get_input_embeddings().weight))
+        check_causal(model, self.spec.model)
+        enable_packing(model)
+        return model  # type: ignore[no-any-return]
+
+    def check_tokens(self, num_embeddings: int) -> None:
+        """Raise JobError if the data contains a token that the model has no embedding for."""
         examples = (*self.examples.train, *self.examples.validation)
         if (largest := max(example["input_ids"].max() for example in examples)) >= num_embeddings:
             raise JobError(
@@ -118,9 +124,6 @@ class LanguageModel:
                 f"{num_embeddings} embeddings. Use the tokenizer that belongs to the model, or "
                 "resize its embeddings and save it again."
             )
-        check_causal(model, self.spec.model)
-        enable_packing(model)
-        return model  # type: ignore[no-any-return]
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return the examples at `indices`. They are packed when the loss is computed."""
