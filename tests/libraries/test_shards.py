@@ -12,10 +12,11 @@ import torch.nn.functional as F
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.errors import JobError
 from coterie.model_split import Shard
+from coterie.planner.split.memory import WEIGHT_BYTES
 from coterie.shards import causal_lm
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
-from coterie.shards.frozen import FrozenWeight
+from coterie.shards.frozen import FrozenWeight, freeze
 from coterie.shards.size import model_size, trained_layout
 from coterie.shards.weights import ModelSource, open_weights
 from coterie.tasks.language_model.model import adapter_weights, initialize_adapter, with_adapter
@@ -216,3 +217,13 @@ def test_without_conversion_rules_only_plain_files_load(tmp_path, monkeypatch):
     torch.testing.assert_close(split_loss(built(plain, WHOLE)), whole_loss(whole))
     with pytest.raises(JobError, match="has no weights for"):
         built(fused, WHOLE)
+
+
+@pytest.mark.parametrize(("bits", "max_error"), [(8, 0.015), (4, 0.11)])
+@pytest.mark.parametrize("shape", [(1100, 1024), (67, 99)])
+def test_quantized_weights_have_the_planned_size(bits, max_error, shape):
+    pytest.importorskip("bitsandbytes")
+    values = torch.randn(shape)
+    weight = freeze(values, bits, torch.float32, torch.device("cpu"))
+    assert weight.stored_bytes == pytest.approx(WEIGHT_BYTES[bits] * values.numel(), rel=0.01)
+    assert (weight.dense() - values).std() < max_error

@@ -7,8 +7,6 @@ import gc
 import json
 import os
 import signal
-from collections import Counter
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +17,6 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError
-from coterie.launch import split_run
 from coterie.launch.choose_trainer import launch
 from coterie.launch.split_choice import is_split
 from coterie.machine.child_process import EXIT_INTERRUPTED
@@ -29,14 +26,10 @@ from coterie.runs.audit import audit
 from coterie.runs.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.shards.weights import trained_tensors
-from coterie.stages import training_compression, training_learner, training_state
-from coterie.stages.pool import AgentPool, in_process_agent
-from coterie.stages.training_stage import TrainingStage
-from coterie.stages.weights import WeightsService
-from coterie.stages.worker import StageContext
+from coterie.stages import training_compression
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
+from tests.stages.threads import SLOW, use_threads
 
-SLOW = StageMachine("", 10**11, 0, flops_per_s=1e6, read_bytes_per_s=1e9)
 SCHEDULERS = "torch.optim.lr_scheduler"
 ADAMW = {"call": "torch.optim:AdamW", "with": {"lr": 0.01, "eps": 1e-4}}
 ONE_CYCLE = {
@@ -97,48 +90,10 @@ def assert_same_run(found, expected):
     assert (audited.epochs, audited.is_exact) == ((0, 1), True)
 
 
-class Threads:
-    """Agents in this process. `faults` maps a command and its count to a function of the agent."""
-
-    def __init__(self):
-        self.machine, self.faults, self.counts, self.calls = SLOW, {}, Counter(), []
-
-    @asynccontextmanager
-    async def open_pool(self, settings, on_change):
-        self.pool = AgentPool()
-        self.context = StageContext(root=settings.root, offer=settings.full_offer(""))
-        settings.on_listen("127.0.0.1:0", None)
-        for name in settings.local_names:
-            self.add(name)
-        yield self.pool
-
-    def add(self, name, **changes):
-        services = {"train": TrainingStage, "weights": WeightsService}
-        agent = in_process_agent(name, services, self.context)
-        respond = agent.send
-
-        async def send(frames):
-            command = json.loads(frames[0])[0].removeprefix("train.")
-            self.counts[command] += 1
-            self.calls.append((name, command))
-            self.faults.get((command, self.counts[command]), lambda name: None)(name)
-            return await respond(frames)
-
-        agent.send = send
-        self.pool.add(agent, replace(self.machine, name=name, **changes))
-
-    def kill(self, name):
-        self.pool.remove(name)
-
-
 @pytest.fixture
 def threads(monkeypatch):
-    agents = Threads()
-    monkeypatch.setattr(split_run, "open_pool", agents.open_pool)
-    monkeypatch.setattr(training_state, "MESSAGE_VALUES", 3000)  # slices the embeddings
-    monkeypatch.setattr(training_learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
     gc.freeze()  # Each shard that is loaded collects garbage, which would take most of the time.
-    yield agents
+    yield use_threads(monkeypatch)
     gc.unfreeze()
 
 

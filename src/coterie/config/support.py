@@ -555,13 +555,27 @@ _CLUSTERS = _group(
     ),
 )
 
+_NAMED_BLOCKS = _group(
+    "blocks",
+    "Federated jobs and jobs with several tasks",
+    lambda job: job.federation or hasattr(job.task, "tasks"),
+    Restriction(
+        "task.blocks",
+        "`blocks`",
+        "Each of their agents holds a whole model.",
+        applies=lambda job: any(
+            _value(task, "blocks") for task in (job.task, *getattr(job.task, "tasks", {}).values())
+        ),
+    ),
+)
+
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
         *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
-        *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS),
+        *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),
     )
 }
 

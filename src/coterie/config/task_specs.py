@@ -13,8 +13,10 @@ from pydantic import (
     Discriminator,
     Field,
     GetJsonSchemaHandler,
+    SerializerFunctionWrapHandler,
     Tag,
     field_validator,
+    model_serializer,
     model_validator,
 )
 from pydantic.json_schema import JsonSchemaValue
@@ -70,6 +72,23 @@ class TaskSpec(_SampledTaskSection):
     weight: CallableRef | None = None
     """A function of a batch that returns the number of items that its loss averages over, such as
     its tokens. The default is the number of samples."""
+    blocks: Annotated[str, Field(min_length=1)] | None = None
+    """The name of the model's list of blocks, such as `encoder.layers`, or `.` if the model itself
+    is an `nn.Sequential`. The blocks are then split among agents that cannot hold all of them."""
+    stages: Annotated[int, Field(strict=True, ge=1)] | None = None
+    """The number of agents among which `blocks` are split. By default, the planner chooses it."""
+
+    @model_validator(mode="after")
+    def _check_stages(self) -> TaskSpec:
+        if self.stages and not self.blocks:
+            raise JobError("`stages` needs the name of the model's list of blocks. Add `blocks`.")
+        return self
+
+    @model_serializer(mode="wrap")
+    def _without_unused_split(self, serialize: SerializerFunctionWrapHandler) -> Any:
+        """Omit the keys of split models unless they are set, because older guests refuse them."""
+        unused = () if self.blocks else ("blocks", "stages")
+        return {key: value for key, value in serialize(self).items() if key not in unused}
 
     @field_validator("metrics")
     @classmethod

@@ -7,6 +7,7 @@ from pathlib import Path
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import Restriction
+from coterie.config.task_specs import TaskSpec
 from coterie.errors import JobError
 from coterie.machine.memory_limit import agent_memory_bytes
 from coterie.machine.resources import visible_gpus
@@ -85,11 +86,17 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
     Raises:
         JobError: If the job needs shards, but has a key that they do not support.
     """
-    if not isinstance(spec := job.task, LanguageModelSpec):
+    spec = job.task
+    if not (isinstance(spec, LanguageModelSpec) or (isinstance(spec, TaskSpec) and spec.blocks)):
+        if checkpoint_folder is not None and checkpoint.is_sharded(checkpoint_folder):
+            raise JobError(
+                "This checkpoint belongs to a split model. Keep `task.blocks` to resume it, which "
+                "also works with one agent."
+            )
         return False
     problems = [row.message() for row in SPLIT_RESTRICTIONS if row.applies and row.applies(job)]
     has_shards = checkpoint_folder is not None and checkpoint.is_sharded(checkpoint_folder)
-    if not (spec.stages or spec.bits or has_shards):
+    if isinstance(spec, LanguageModelSpec) and not (spec.stages or spec.bits or has_shards):
         if job.agents.memory is None:
             return not problems and _exceeds_free_memory(job, spec)
         if _fits_whole(job, spec):
@@ -100,13 +107,13 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
     return True
 
 
-def _check_task(spec: LanguageModelSpec, num_agents: int) -> None:
+def _check_task(spec: LanguageModelSpec | TaskSpec, num_agents: int) -> None:
     if spec.stages and spec.stages > num_agents:
         raise JobError(
             f"{spec.stages} stages need {spec.stages} agents, but the job has {num_agents}. Raise "
             "--agents or `agents.remote`, or use fewer stages."
         )
-    if spec.lora is None and spec.bits not in (None, 32):
+    if isinstance(spec, LanguageModelSpec) and spec.lora is None and spec.bits not in (None, 32):
         raise JobError(
             f"Only frozen weights can be stored in {spec.bits} bits, but this job trains all "
             "weights. Remove --bits or `task.bits`, or train a LoRA adapter."

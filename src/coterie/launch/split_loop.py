@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.config.job import Job
-from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CheckpointError, NonFiniteError
 from coterie.leases import (
     Lease,
@@ -155,7 +154,7 @@ class SplitLoop:
     async def _evaluate(self) -> None:
         state = await self._try_snapshot()  # A failed evaluation then loses no training.
         began_s = time.monotonic()
-        self._metrics = {TEST_LOSS: await self._learner.evaluate()}
+        self._metrics = await self._learner.evaluate()
         self._scored_epoch, self._scored_step = self._num_epochs, self._num_steps
         scores = events.Scores(
             round=self._num_steps,

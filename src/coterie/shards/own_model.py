@@ -13,7 +13,8 @@ from coterie.shards.disk_tensors import DiskTensors
 from coterie.shards.passes import Forward, PartialPasses
 from coterie.shards.skeleton import own_tensors, placeholder, tensors_of
 from coterie.tasks.outputs import extract_predictions
-from coterie.tasks.supervised import Criterion
+from coterie.tasks.supervised import Supervised
+from coterie.types import Batch
 
 
 class ModelOnDisk:
@@ -28,6 +29,9 @@ class ModelOnDisk:
         if any(map(nn.parameter.is_lazy, tensors_of(self.model))):
             raise JobError("A model with lazy layers cannot be split. Give each layer its size.")
         _check_not_shared(self.model, blocks_name)
+        for module in self.model.modules():
+            if isinstance(module, nn.TransformerEncoder):
+                module.use_nested_tensor = False  # such tensors cannot be sent between agents
 
 
 class OwnShard:
@@ -36,9 +40,9 @@ class OwnShard:
     Each method needs the batch's inputs, from which the model may derive masks for its blocks.
     """
 
-    def __init__(self, whole: ModelOnDisk, shard: Shard, criterion: Criterion, device: str) -> None:
+    def __init__(self, whole: ModelOnDisk, shard: Shard, task: Supervised, device: str) -> None:
         self.model, self.device = whole.model, torch.device(device)
-        self._criterion = criterion.to(device) if isinstance(criterion, nn.Module) else criterion
+        self._task = task
         own = own_tensors(self.model, whole.blocks, shard)
         with whole.disk:
             for tensor in tensors_of(self.model):
@@ -49,6 +53,7 @@ class OwnShard:
                 else:
                     tensor.requires_grad_(False).data = placeholder(tensor, self.device)
         self._passes = PartialPasses(self.model, whole.blocks, shard.blocks)
+        self._always_evaluated = [each for each in self.model.modules() if not each.training]
         self._has_run, self._seed = False, 0
 
     def embed(self, inputs: Tensor, _positions: Tensor, /, *, seed: int = 0) -> Tensor:
@@ -68,12 +73,10 @@ class OwnShard:
         predictions: Tensor = extract_predictions(found)
         return predictions
 
-    def summed_loss(
-        self, hidden: Tensor, inputs: Tensor, targets: Tensor, /, weight: float | None = None
-    ) -> Tensor:
-        """Return the mean loss times `weight`, which by default is the number of samples."""
-        loss = self._criterion(self.outputs(hidden, inputs), targets.to(self.device))
-        return loss * (len(inputs) if weight is None else weight)
+    def summed_loss(self, hidden: Tensor, inputs: Tensor, targets: Tensor, /) -> Tensor:
+        """Return the task's mean loss times the number of terms that it is averaged over."""
+        loss = self._task.judge(self.outputs(hidden, inputs), targets.to(self.device), self.device)
+        return loss * self._task.weight(self.model, Batch([inputs, targets], len(inputs)))
 
     def trained_parameters(self) -> dict[str, nn.Parameter]:
         """Return the shard's trainable parameters under their names in the whole model."""
@@ -81,14 +84,10 @@ class OwnShard:
 
     def _forward(self, inputs: Tensor) -> Forward:
         def forward() -> object:
-            # The fast path of nn.TransformerEncoder passes nested tensors, which cannot be sent.
-            was_enabled = torch.backends.mha.get_fastpath_enabled()
-            torch.backends.mha.set_fastpath_enabled(False)
-            try:
-                return self.model(inputs.to(self.device, copy=True))
-            finally:
-                torch.backends.mha.set_fastpath_enabled(was_enabled)
+            return self.model(inputs.to(self.device, copy=True))
 
+        for module in self._always_evaluated:
+            module.training = False
         if not self._has_run:
             self._passes.detect_outputs(forward)
             self._has_run = True

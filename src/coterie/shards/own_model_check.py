@@ -65,7 +65,9 @@ def _check_stateless(model: nn.Module, before: dict[str, Tensor]) -> None:
             raise _refusal(f"{name} would normalize each micro-batch separately", remedy)
     stored = model.state_dict()
     for name, buffer in model.named_buffers():
-        if name in stored and not (name in before and buffer.equal(before[name])):
+        is_resized = name not in before or before[name].shape != buffer.shape
+        # A buffer that grows and is not stored is a cache, such as one of position embeddings.
+        if (name in stored) if is_resized else not buffer.equal(before[name]):
             raise _refusal(f"its buffer {name} changes during training", remedy)
 
 

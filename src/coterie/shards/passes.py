@@ -29,9 +29,16 @@ _random_lock = threading.RLock()  # shards in one process share torch's generato
 
 
 @contextmanager
+def private_random_state() -> Iterator[None]:
+    """Keep other shards from drawing random numbers, and restore torch's generators afterwards."""
+    with _random_lock, fork_random_state():
+        yield
+
+
+@contextmanager
 def seeded(seed: int, name: object) -> Iterator[None]:
     """Draw random numbers that depend only on a seed and a name, and therefore not on the split."""
-    with _random_lock, fork_random_state():
+    with private_random_state():
         torch.default_generator.manual_seed(named_seed(seed, name))
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.manual_seed(named_seed(seed, name))

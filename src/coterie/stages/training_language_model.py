@@ -14,8 +14,8 @@ import torch
 from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.task_specs import TEST_LOSS
 from coterie.data.chat_examples import Example
-from coterie.errors import JobError
 from coterie.machine.precision import fastest_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
@@ -24,7 +24,7 @@ from coterie.shards.size import model_size, trained_layout
 from coterie.shards.tiny_copy import can_pack
 from coterie.shards.weights import ModelSource, open_weights
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training_task import StageBatch
+from coterie.stages.training_task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.language_model.packing import count_labels, input_length, pack
 from coterie.tasks.language_model.task import LanguageModel
@@ -38,7 +38,7 @@ class SplitLanguageModel:
         self.data = LanguageModel(job.name, spec, job.root)
         self._source = source = ModelSource.of(spec, job.root)
         self.size, self.layout = model_size(source, spec.lora), trained_layout(source, spec.lora)
-        self._check_tokens()
+        self.data.check_tokens(self.size.vocabulary_size)
         check_architecture(source)
         self.work = _work(self.data.examples.train, job.batch, spec)
         self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
@@ -49,16 +49,6 @@ class SplitLanguageModel:
             self.warnings = self.data.remarks(torch.nn.Identity())
         self._can_pack = can_pack(source)
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
-
-    def _check_tokens(self) -> None:
-        examples = (*self.data.examples.train, *self.data.examples.validation)
-        largest = max(example["input_ids"].max() for example in examples)
-        if largest >= self.size.vocabulary_size:
-            raise JobError(
-                f"The data contains the token {largest}, but {self.data.spec.model} has only "
-                f"{self.size.vocabulary_size} embeddings. Use the tokenizer that belongs to the "
-                "model, or resize its embeddings and save it again."
-            )
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Pack training examples. With dropout, each has its own row and therefore its own seed."""
@@ -80,6 +70,14 @@ class SplitLanguageModel:
             )
             for row in pack(examples, max_tokens if self._can_pack else 0)
         ]
+
+    async def score(self, stages: Evaluator, max_tokens: int) -> dict[str, float]:
+        """Return the mean loss on the held-out examples."""
+        return {TEST_LOSS: await stages.evaluate(self.validation_batches(max_tokens))}
+
+    def constants(self) -> Sequence[tuple[str, torch.Tensor]]:
+        """Return nothing, because the base model has everything that is not trained."""
+        return ()
 
     async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
         """Give an agent the pretrained weights that it lacks, and describe the model."""

@@ -7,6 +7,7 @@ samples, seeds and hyperparameters.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import math
 import time
@@ -17,6 +18,7 @@ from typing import Any
 
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.runs import events
+from coterie.shards.passes import private_random_state
 from coterie.stages.training_calls import Result, run_all
 from coterie.stages.training_codecs import EXACT
 from coterie.stages.training_compression import choose_codec
@@ -24,6 +26,8 @@ from coterie.stages.training_placement import Placement
 from coterie.stages.training_state import save_stage
 from coterie.stages.training_step import Pipelines
 from coterie.stages.training_task import SplitTask
+from coterie.tasks.language_model.seeds import named_seed
+from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
@@ -89,11 +93,11 @@ class SplitLearner:
         await report.add_step(self._pipelines, step.number, len(step.indices), seconds)
         return loss
 
-    async def evaluate(self) -> float:
-        """Return the mean loss on the held-out samples, without compression."""
+    async def evaluate(self) -> dict[str, float]:
+        """Return the metrics on the held-out samples, without compression."""
         self._codec = None
         return await self._surviving(
-            lambda pipelines: pipelines.evaluate(self._task.validation_batches(self._micro_tokens))
+            lambda pipelines: self._task.score(pipelines, self._micro_tokens)
         )
 
     async def snapshot(self) -> ShardedState:
@@ -116,7 +120,9 @@ class SplitLearner:
         """Return the loss of a step and its duration."""
         codec = await self._current_codec(pipelines)
         began_s = time.perf_counter()
-        batches = self._task.micro_batches(step.indices, self._micro_tokens)
+        with private_random_state(), initial_seed(named_seed(step.seed, step.number)):
+            # A replayed step must augment its samples in the same way.
+            batches = self._task.micro_batches(step.indices, self._micro_tokens)
         loss, norm = await pipelines.compute_gradient(batches, f"{step.seed}/{step.number}", codec)
         for name, value in (("loss", loss), ("gradient norm", norm)):
             if not math.isfinite(value):
@@ -140,8 +146,13 @@ class SplitLearner:
     async def _fetch_state(self, pipelines: Pipelines) -> ShardedState:
         began_s, state = time.perf_counter(), ShardedState.create(self._folder)
         await run_all(save_stage(stage, n, state) for n, stage in enumerate(pipelines.replicas[0]))
+        await asyncio.to_thread(self._add_constants, state)
         self.snapshot_s = time.perf_counter() - began_s
         return state
+
+    def _add_constants(self, state: ShardedState) -> None:
+        for name, tensor in self._task.constants():
+            state.add_weight(0, name, tensor)
 
     async def _surviving(self, operation: Callable[[Pipelines], Awaitable[Result]]) -> Result:
         """Run an operation on the current state, and repeat it if an agent is lost meanwhile."""

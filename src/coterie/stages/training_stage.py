@@ -18,6 +18,7 @@ from coterie.config.job import parse_job
 from coterie.errors import Aborted
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.model_split import Shard
+from coterie.shards.own_model import OwnShard
 from coterie.stages.training_codecs import decode, encode, gradient_codec
 from coterie.stages.training_state import GRADIENT, WEIGHT, packed, unpacked
 from coterie.stages.training_task import TrainedShard, optimizer_factory, split_task_type
@@ -142,6 +143,16 @@ class TrainingStage:
         loss = self._forward(request, compute)
         gradient = self._backward(request, None) if loss.requires_grad else {}
         return Message({"loss": float(loss.detach())}, gradient)
+
+    @_of_current_plan
+    def predict(self, request: Message) -> Message:
+        """Run the last stage of a user's own model, and return its outputs."""
+        shard = self._held.shard
+        assert isinstance(shard, OwnShard)
+        with torch.no_grad():
+            hidden = self._run_blocks(request, decode(request.tensors, self._context.device))
+            outputs = shard.outputs(hidden, request.tensors["positions"])
+        return Message(tensors={"outputs": outputs.cpu()})
 
     def _forward(self, request: Message, compute: Callable[..., Tensor]) -> Tensor:
         values, received = request.values, []

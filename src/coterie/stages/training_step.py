@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from torch import Tensor
+
 from coterie.model_split import max_in_flight
 from coterie.stages.training_calls import RemoteStage, run_all
 from coterie.stages.training_codecs import EXACT
@@ -43,6 +45,13 @@ class Pipelines:
     async def evaluate(self, batches: Sequence[StageBatch], codec: str = EXACT) -> float:
         """Return the mean loss in evaluation mode."""
         return await self._run(batches, {"trains": False, "codec": codec}, "")
+
+    async def predict(self, batches: Sequence[Tensor]) -> list[Tensor]:
+        """Return the predictions of a user's own model for each micro-batch of inputs."""
+        schedules = [_Schedule(replica, False) for replica in self.replicas]
+        return await run_all(
+            schedules[n % len(schedules)].predict(inputs) for n, inputs in enumerate(batches)
+        )
 
     async def compute_gradient(
         self, batches: Sequence[StageBatch], seed: str, codec: str = EXACT
@@ -122,6 +131,18 @@ class _Schedule:
             if result.tensors:
                 await self._last.call("embed_backward", values, inputs | result.tensors, FORWARD)
         return float(result.values["loss"])
+
+    async def predict(self, inputs: Tensor) -> Tensor:
+        """Return the model's outputs in evaluation mode."""
+        values = {"trains": False, "needs_gradient": False, "codec": EXACT, "arguments": {}}
+        values |= {"number": 0, "seed": 0}
+        tensors = {"positions": inputs}
+        async with self._started:
+            sent = await self._last.call("embed", values, {"inputs": inputs, **tensors}, EMBED)
+            for stage in self._earlier:
+                sent = await stage.call("forward", values, sent.tensors | tensors, FORWARD)
+            sent = await self._last.call("predict", values, sent.tensors | tensors, FORWARD)
+        return sent.tensors["outputs"]
 
     async def _from_stage(
         self, index: int, received: Message, batch: StageBatch, values: Mapping[str, Any]

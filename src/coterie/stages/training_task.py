@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import pkgutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -19,7 +19,10 @@ from coterie.training.shard_optimizer import OptimizerFactory
 from coterie.types import Layout
 
 # They are imported on first use, because they need optional libraries.
-TASK_TYPES = {"language_model": "coterie.stages.training_language_model:SplitLanguageModel"}
+TASK_TYPES = {
+    "language_model": "coterie.stages.training_language_model:SplitLanguageModel",
+    "supervised": "coterie.stages.training_own_model:SplitOwnModel",
+}
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,14 @@ class TrainedShard(Protocol):
     def trained_parameters(self) -> Mapping[str, nn.Parameter]: ...
 
 
+class Evaluator(Protocol):
+    """The loaded stages of a model, in evaluation mode."""
+
+    async def evaluate(self, batches: Sequence[StageBatch], /) -> float: ...
+
+    async def predict(self, batches: Sequence[Tensor], /) -> list[Tensor]: ...
+
+
 class SplitTask(Protocol):
     """A job's data and model. The coordinator creates it, and agents use its static methods."""
 
@@ -74,6 +85,12 @@ class SplitTask(Protocol):
 
     def validation_batches(self, max_tokens: int) -> list[StageBatch]:
         """Divide the held-out samples."""
+
+    async def score(self, stages: Evaluator, max_tokens: int) -> dict[str, float]:
+        """Return the metrics on the held-out samples."""
+
+    def constants(self) -> Iterable[tuple[str, Tensor]]:
+        """Return the tensors that are not trained, but belong in a checkpoint."""
 
     async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
         """Give an agent the files of a shard, and return the JSON values for `build_shard`."""

@@ -49,6 +49,7 @@ from coterie.tasks.table_task import read_datasets, table_task
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting
 
 T = TypeVar("T", bound=NamedTask)
+NOT_ARGUMENTS = ("kind", "use", "blocks", "stages")  # keys that a task's class does not take
 DATASET_TASKS: dict[type[BaseModel], Callable[..., NamedTask]] = {
     TaskSpec: Supervised,
     AutoencoderSpec: Autoencoder,
@@ -139,7 +140,7 @@ def _build_on_datasets(
         return resolve_function(value, root) if isinstance(value, CallableRef) else value
 
     section = next(each for each in DATASET_TASKS if isinstance(spec, each))
-    values = {key: getattr(spec, key) for key in section.model_fields if key not in ("kind", "use")}
+    values = {key: getattr(spec, key) for key in section.model_fields if key not in NOT_ARGUMENTS}
     arguments = {key: argument(key, value) for key, value in values.items() if value is not None}
     return DATASET_TASKS[section](name, **arguments)
 

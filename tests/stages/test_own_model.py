@@ -1,0 +1,134 @@
+"""A model that names its blocks trains on several agents as it does on one device."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from torch import nn
+
+import coterie
+from coterie.config.job import parse_job
+from coterie.errors import JobError
+from coterie.launch.choose_trainer import launch
+from coterie.model_split import Shard
+from coterie.shards.own_model import ModelOnDisk
+from coterie.stages.training_own_model import SplitOwnModel
+from tests.stages.threads import use_threads
+
+TAGGER = {
+    "model": "own_models:Tagger",
+    "train": "own_models:tagged",
+    "test": "own_models:tagged",
+    "metrics": {"confidence": "own_models:confidence"},
+}
+POINTS = {
+    "model": "own_models:perceptron",
+    "train": "own_models:points",
+    "test": "own_models:points",
+}
+
+
+def job_of(task, **keys):
+    values = {
+        "name": "run",
+        "task": task,
+        "optimizer": {"call": "torch.optim:SGD", "with": {"lr": 0.1, "momentum": 0.9}},
+        "batch": 5,
+        "seed": 3,
+        "until": {"epochs": 2},
+        "agents": task.get("stages", 1),
+        "root": str(Path(__file__).parent),
+    }
+    return parse_job(values | keys)
+
+
+def train(folder, task, resume=None, **keys):
+    result = launch(job_of(task, **keys), folder, resume, lambda event: None)
+    assert result.exit_code == 0, result.summary
+    return result
+
+
+def assert_same(found, expected):
+    torch.testing.assert_close(*(coterie.load(r.folder).state_dict() for r in (found, expected)))
+    assert found.summary["metrics"] == pytest.approx(expected.summary["metrics"], rel=1e-4)
+
+
+@pytest.mark.parametrize(("task", "blocks"), [(TAGGER, "encoder.layers"), (POINTS, ".")])
+def test_a_split_that_is_resumed_trains_like_one_device(task, blocks, tmp_path, monkeypatch):
+    use_threads(monkeypatch)
+    first = train(tmp_path, {**task, "blocks": blocks, "stages": 3}, until={"steps": 1})
+    with pytest.raises(coterie.CoterieError, match=r"task\.blocks"):
+        train(tmp_path, task, first.folder)
+    resumed = train(tmp_path, {**task, "blocks": blocks, "stages": 2}, first.folder)
+    assert_same(resumed, train(tmp_path, task))
+
+
+def test_dropout_and_augmentation_are_repeated_after_a_failure(tmp_path, monkeypatch):
+    threads = use_threads(monkeypatch)
+    model = {"call": "own_models:Tagger", "with": {"dropout": 0.2}}
+    task = {**TAGGER, "model": model, "train": "own_models:Augmented", "blocks": "encoder.layers"}
+    threads.faults = {("loss", 7): threads.kill, ("predict", 1): threads.kill}
+    disturbed = train(tmp_path, {**task, "stages": 2}, agents=4)
+    assert disturbed.summary["kills_survived"] == 2
+    assert_same(disturbed, train(tmp_path, task))
+
+
+@pytest.mark.parametrize(
+    ("flaw", "message"),
+    [
+        ("batch norm", "normalize each micro-batch"),
+        ("buffer", "count changes"),
+        ("shared", "the same parameter"),
+        ("condition", "needs more than the previous block"),
+        ("residual", "output of the previous block"),
+        ("attribute", "predictions need more"),
+        ("skip", "predictions need more"),
+    ],
+)
+def test_a_model_that_a_split_would_change_is_refused(flaw, message):
+    model = {"call": "own_models:Flawed", "with": {"flaw": flaw}}
+    with pytest.raises(JobError, match=message):
+        SplitOwnModel(job_of({**POINTS, "model": model, "blocks": "layers"}))
+
+
+@pytest.mark.parametrize(
+    ("task", "message"),
+    [
+        ({**TAGGER, "blocks": "layers"}, "Choose one of.*encoder.layers"),
+        ({**TAGGER, "stages": 2}, "Add `blocks`"),
+        ({**POINTS, "blocks": ".", "predict": "own_models:confidence"}, "task.predict"),
+        ({**POINTS, "blocks": ".", "collate": "builtins:repr"}, "two tensors"),
+        ({"trunk": "m:trunk", "tasks": {"a": {**POINTS, "blocks": "."}}}, "several tasks"),
+    ],
+)
+def test_unsupported_jobs_are_refused(task, message):
+    with pytest.raises(JobError, match=message):
+        SplitOwnModel(job_of(task))
+
+
+def test_blocks_that_work_in_place_can_be_recomputed():
+    inputs, gradients = torch.randn(3, 2, 2), []
+    for recomputes in (False, True):
+        job = job_of({**POINTS, "blocks": "."})
+        shard = SplitOwnModel.build_shard(job, {}, Shard(0, 6, True), 32, "cpu")
+        hidden = shard.run_blocks(shard.embed(inputs, inputs), inputs, recomputes=recomputes)
+        shard.summed_loss(hidden, inputs, torch.tensor([0, 1, 0])).backward()
+        gradients.append([parameter.grad for parameter in shard.trained_parameters().values()])
+    torch.testing.assert_close(*gradients)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems unload pages later")
+def test_the_whole_model_is_never_in_memory():
+    resident_bytes = []
+
+    def layer():
+        resident_bytes.append(psutil.Process().memory_info().rss)
+        return nn.Linear(1000, 1000)
+
+    whole = ModelOnDisk(lambda: nn.Sequential(*(layer() for _ in range(25))), ".")
+    model_bytes = sum(parameter.nbytes for parameter in whole.model.parameters())
+    assert max(resident_bytes) - resident_bytes[0] < model_bytes / 4
