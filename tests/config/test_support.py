@@ -23,6 +23,7 @@ KINDS = {
     "single": {"agents": {"local": 1}},
     "separate": {"task": {"kind": "separate", "tasks": {"a": TASK}}},
     "federation": {"federation": GUESTS},
+    "blocks": {"federation": GUESTS},
     "scaffold": {"federation": {**GUESTS, "algorithm": "scaffold"}},
     "privacy": {"federation": GUESTS, "privacy": {"secure_aggregation": True}},
     "epsilon": {"federation": GUESTS, "privacy": NOISE},
@@ -33,6 +34,7 @@ KINDS = {
 }
 FEATURES = {
     "task": {"task": TASK},
+    "task.blocks": {"task": {"blocks": "layers"}},
     "task.kind": {"task": {"kind": "clusters"}},
     "optimizer": {"optimizer": "m:sgd"},
     "scheduler": {"scheduler": "m:schedule"},

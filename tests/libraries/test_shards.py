@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import sys
 
 import pytest
@@ -18,6 +19,7 @@ from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
 from coterie.shards.frozen import FrozenWeight, freeze
 from coterie.shards.size import model_size, trained_layout
+from coterie.shards.tiny_copy import tiny_copy
 from coterie.shards.weights import ModelSource, open_weights
 from coterie.tasks.language_model.model import adapter_weights, initialize_adapter, with_adapter
 from tests.libraries.tiny_models import SIZES, transformers
@@ -227,3 +229,29 @@ def test_quantized_weights_have_the_planned_size(bits, max_error, shape):
     weight = freeze(values, bits, torch.float32, torch.device("cpu"))
     assert weight.stored_bytes == pytest.approx(WEIGHT_BYTES[bits] * values.numel(), rel=0.01)
     assert (weight.dense() - values).std() < max_error
+
+
+MODEL_CODE = """
+from transformers import LlamaConfig, LlamaForCausalLM
+
+class Config(LlamaConfig):
+    model_type = "shipped"
+
+class Model(LlamaForCausalLM):
+    config_class = Config
+"""
+
+
+def test_a_model_with_its_own_code_is_split(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "transformers.dynamic_module_utils.HF_MODULES_CACHE", str(tmp_path / "code")
+    )
+    source, whole = saved("llama", tmp_path, intermediate_size=64)
+    classes = {"AutoConfig": "shipped.Config", "AutoModelForCausalLM": "shipped.Model"}
+    config = {**source.config, "model_type": "shipped", "auto_map": classes}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "shipped.py").write_text(MODEL_CODE)
+    source = ModelSource.named(tmp_path, trust_remote_code=True)
+    assert tiny_copy(source)[1].config.intermediate_size < 64
+    check_architecture(source)
+    torch.testing.assert_close(split_loss(built(source)), whole_loss(whole))

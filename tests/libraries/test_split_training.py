@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import os
 import signal
 from dataclasses import replace
@@ -21,7 +20,7 @@ from coterie.launch.choose_trainer import launch
 from coterie.launch.split_choice import is_split
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.memory_limit import own_limit_bytes
-from coterie.model_split import StageMachine, max_in_flight
+from coterie.model_split import max_in_flight
 from coterie.runs.audit import audit
 from coterie.runs.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
@@ -114,6 +113,11 @@ def test_a_split_trains_like_one_device(
     assert_same_run(result, on_one_device)
     assert len(events_of(result, "peak_memory")) == num_agents + 1
     assert not events_of(result, "compression")
+
+
+def test_a_split_adapter_trains_like_one_device(root, threads):
+    split = train(root, {"lora": 2, "stages": 2}, seed=5)
+    assert_same_run(split, train(root, {"lora": 2}, seed=5))
 
 
 def test_the_first_stage_runs_ahead_as_far_as_its_memory_was_planned(root, threads):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import math
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from typing import Any
@@ -22,7 +23,7 @@ from coterie.shards.loading import load_shard, own_groups
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import Forward, PartialPasses
 from coterie.shards.skeleton import ENDS, empty_model, own_tensors
-from coterie.shards.tiny_copy import can_pack
+from coterie.shards.tiny_copy import MAX_PARAMS, can_pack
 from coterie.shards.weights import ModelSource, StoredTensors
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.language_model.attention import is_packed, use_packed_attention
@@ -45,7 +46,8 @@ def build_shard(
 ) -> CausalShard:
     """Build a shard in evaluation mode. No weights of other shards are read or allocated."""
     is_packable = can_pack(source)
-    gc.collect()  # reference cycles keep the weights of a discarded shard alive
+    if sum(math.prod(shape) for _, shape in weights.index.values()) > MAX_PARAMS:
+        gc.collect()  # reference cycles keep the weights of a discarded shard alive
     model, blocks = load_shard(source, shard, weights, options)
     if is_packable:
         use_packed_attention(base_model(model))
