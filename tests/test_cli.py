@@ -164,14 +164,16 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
         "chat": [
-            *("source", "message", *MODEL, "--system", "--temperature", "--max-tokens", "--seed"),
+            *("source", "message", *MODEL, "--agents", "--memory", "--stages", "--bits"),
+            *("--system", "--temperature", "--max-tokens", "--seed"),
             *("--runs", "--json"),
         ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
         "serve": [
-            *("source", *MODEL, "--port", "--host", "--name", "--token-file", "--tls-cert"),
+            *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
+            *("--port", "--host", "--name", "--token-file", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
-            *("--listen", "--stages", "--ship", "--engine", "--ray-address", "--wait"),
+            *("--listen", "--ship", "--engine", "--ray-address", "--wait"),
             *("--dashboard", "--runs", "--json"),
         ],
         "plan": [

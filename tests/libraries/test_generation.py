@@ -10,9 +10,9 @@ from coterie.errors import JobError
 from coterie.serving import hub
 from coterie.serving.generation import choose_runner, linear, packed_runner
 from coterie.serving.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
-from coterie.serving.generation.engine import Engine, EngineOptions, GenerationError
+from coterie.serving.generation.engine import Engine, EngineOptions
 from coterie.serving.generation.load import load_engine
-from coterie.serving.generation.request import ContextExceeded, Request, Sampling
+from coterie.serving.generation.request import ContextExceeded, GenerationError, Request, Sampling
 from coterie.serving.generation.text import TextStream, token_bytes
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app as cli
 from coterie.serving import async_engine
-from coterie.serving.generation import engine
+from coterie.serving.generation import engine, sampling
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.body import BodyReader
@@ -102,7 +102,9 @@ def script(model, monkeypatch):
 
     def say(text):
         tokens = model.tokenize(f"{text}<end>")
-        monkeypatch.setattr(engine, "sample", lambda _, __, seen, start: tokens[len(seen) - start])
+        monkeypatch.setattr(
+            sampling, "sample", lambda _, __, seen, start: tokens[len(seen) - start]
+        )
 
     return say
 
@@ -215,7 +217,7 @@ def test_errors_have_their_codes(client, chat):
 
 
 def test_a_failure_ends_the_stream_with_an_error(chat, monkeypatch):
-    monkeypatch.setattr(engine.np, "isfinite", lambda value: False)
+    monkeypatch.setattr(sampling.np, "isfinite", lambda value: False)
     with pytest.raises(openai.APIError, match="not finite"):
         list(chat(stream=True))
 
@@ -246,7 +248,7 @@ def test_overload_is_refused_and_a_disconnect_stops_generation(
         monkeypatch.setattr("coterie.serving.http.connections.CYCLE_FIELDS", {"renamed"})
     monkeypatch.setattr("coterie.serving.http.server.HAND_OVER_S", 0)
     may_go_on = threading.Event()
-    monkeypatch.setattr(engine, "sample", lambda *_: may_go_on.wait(60) and 1)
+    monkeypatch.setattr(sampling, "sample", lambda *_: may_go_on.wait(60) and 1)
     with serving(open_model(folder, device="cpu"), Limits(1, max_wait_s=0)) as (port, server):
         client = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="-", max_retries=0)
         chat = partial(client.chat.completions.create, model="tiny", messages=HELLO, stream=True)
@@ -260,7 +262,7 @@ def test_overload_is_refused_and_a_disconnect_stops_generation(
 
 def test_a_model_that_hangs_fails_its_requests_and_the_health_check(folder, monkeypatch):
     may_go_on, app = threading.Event(), ServingApp(open_model(folder, device="cpu"))
-    monkeypatch.setattr(engine, "sample", lambda *_: may_go_on.wait(60) and 1)
+    monkeypatch.setattr(sampling, "sample", lambda *_: may_go_on.wait(60) and 1)
     monkeypatch.setattr(async_engine, "CHECK_S", 0.001)
     assert answer_of(app, "POST", CHAT, {"messages": HELLO}).status == 503
     assert answer_of(app, "GET", "/livez").status == 503

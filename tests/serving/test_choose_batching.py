@@ -17,9 +17,9 @@ from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.preprocessing import read_tensors, transform_samples
-from coterie.serving.stages.pipeline import StagedModel, with_batching
-from coterie.serving.stages.stage import pack_tensors, unpack_tensors
+from coterie.serving.stages.pipeline import StagedModel, stage_calls, with_batching
 from coterie.serving.torch_model import TorchModel, name_outputs
+from coterie.stages.wire import Message
 from tests.support.asgi import answer_of, ask
 
 PREDICT = "/v1/models/m:predict"
@@ -219,13 +219,13 @@ def test_stages_divide_a_batch_only_if_its_rows_are_independent(name):
     function, (batch,) = (INDEPENDENT | DEPENDENT)[name], samples(3)
 
     class Stage(Function):
-        async def run(self, frames):
+        async def call(self, command, request):
             with torch.no_grad():
-                return pack_tensors(name_outputs(self(*unpack_tensors(frames).values())))
+                return Message(tensors=name_outputs(self(*request.tensors.values())))
 
     async def predict():
         outline = await with_batching(opened(function), stages)
-        asks = tuple(stage.run for stage in stages)
+        asks = stage_calls(stages)
         staged = StagedModel(outline, asks, asyncio.get_running_loop())
         return await asyncio.to_thread(staged.predict, {"input": batch.numpy()})
 

@@ -11,7 +11,7 @@ from benchmarks.testbed.shares import DutyShare, GroupShare, _account, _lift
 def group_share(group: Path) -> GroupShare:
     """A share with a folder in place of a control group."""
     share = object.__new__(GroupShare)
-    share._group = share._account = group
+    share.group = share._account = group
     return share
 
 

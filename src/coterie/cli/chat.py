@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coterie.cli.model_options import ModelOptions, Source
+from coterie.cli.model_options import Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.cli.serve_options import SplitOptions
+from coterie.cli.serve_split import open_on_agents
 from coterie.errors import JobError
 from coterie.monitor.error_lines import print_error
 from coterie.runs.event_log import WARNING_PREFIX
@@ -28,7 +31,7 @@ PREDICTION_KEYS = frozenset({"chat_template", "columns"})
 
 
 @dataclass(frozen=True)
-class ChatOptions(ModelOptions):
+class ChatOptions(SplitOptions):
     """The options of `coterie chat`."""
 
     system: Annotated[
@@ -66,14 +69,7 @@ def chat(
         coterie chat support
         coterie chat support "How do I reset my password?"
     """
-    with command_output(as_json) as write_output:
-        from coterie.serving.conversation import Conversation
-
-        if ignored := options.use_keys.keys() & PREDICTION_KEYS:
-            raise JobError(
-                f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
-            )
-        conversation = Conversation.start(options.open_model(source, runs), options.system)
+    with command_output(as_json) as write_output, _open(source, options, runs) as conversation:
         model = conversation.model
         if not model.tokenizer.chat_template:
             _warn(f"{model.name} has no chat template, so it may not have learned to chat.")
@@ -92,6 +88,23 @@ def chat(
                     raise
                 if isinstance(error, JobError):
                     print_error(str(error))
+
+
+@contextmanager
+def _open(source: str, options: ChatOptions, runs: Path) -> Iterator[Conversation]:
+    """Load the model in this process or on agents, and start a conversation."""
+    options.check()
+    if ignored := options.use_keys.keys() & PREDICTION_KEYS:
+        raise JobError(
+            f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
+        )
+    from coterie.serving.conversation import Conversation
+
+    if options.has_agents or options.num_stages != 1:
+        with open_on_agents(source, options, runs) as model:
+            yield Conversation.start(model, options.system)
+    else:
+        yield Conversation.start(options.open_model(source, runs), options.system)
 
 
 def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:

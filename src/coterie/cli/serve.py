@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -19,7 +20,8 @@ from coterie.cli.dashboard import open_dashboard
 from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
-from coterie.cli.serve_options import ServeOptions, ServeSession
+from coterie.cli.serve_options import OWN_AGENTS, ServeOptions, ServeSession
+from coterie.cli.serve_split import needs_agents, serve_on_agents
 from coterie.errors import JobError
 from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.find_run import is_run
@@ -53,6 +55,7 @@ def serve(
 
         coterie serve digits
         coterie serve digits --host 0.0.0.0 --token-file digits.token
+        coterie serve big --agents 3 --memory 2GB
     """
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
@@ -100,6 +103,8 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
         from coterie.cli.serve_ray import serve_on_ray
 
         serve_on_ray(session, source)
+    elif needs_agents(options, source):
+        serve_on_agents(session, source, invite(session, source))
     elif options.num_stages != 1:
         serve_in_stages(session, source)
     elif options.replicas > 1 or options.listen:
@@ -229,8 +234,8 @@ def invite(session: ServeSession, source: sources.Source) -> Invitation | None:
         ]
         session.write_output(None, lines)
 
-    limits, has_stages = asdict(options.limits), options.num_stages != 1
-    return Invitation(options.listen, source, options.step, limits, options.ship, show, has_stages)
+    limits = asdict(options.limits)
+    return Invitation(options.listen, source, options.step, limits, options.ship, show)
 
 
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
@@ -238,21 +243,23 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     from coterie.serving.replacing import NewerModels
     from coterie.serving.stages.outline import MappedWeights, Outline
     from coterie.serving.stages.service import StageService, StageSettings
+    from coterie.stages.open_pool import PoolSettings
 
     options, invitation = session.options, invite(session, source)
     named = replace(source, name=options.name or source.name)
     outline = Outline.open(named, options.model, options.use_keys)
     outline.check_stages(options.num_stages or 1)
-    num_own = options.replicas * (1 if options.listen else options.num_stages or 1)
-    names = [f"stage-{index}" for index in range(num_own)]
-    settings = StageSettings(outline, options.num_stages, names, bool(invitation), options.limits)
+    settings = StageSettings(outline, options.num_stages, bool(invitation), options.limits)
     command = [sys.executable, "-m", "coterie.cli", "stage", session.source]
     command += [f"--runs={session.runs}", f"--model={options.model}", f"--device={options.device}"]
+    names = [f"{OWN_AGENTS}{index}" for index in range(options.num_local)]
+    pool = PoolSettings(names, command=command, offer={"model": named.name, "task": source.task})
+    pool = invitation.extend(pool) if invitation else pool
     newer = NewerModels(
         partial(source.newest_version, options.step),
         partial(MappedWeights.open, source, options.step, outline.model.module),
     )
-    service = StageService(command, settings, newer, session.report, session.tell, invitation)
+    service = StageService(pool, settings, newer, session.report, session.tell)
     run_front(session, named.name, service.open)
 
 
@@ -267,12 +274,20 @@ def stage(
     with command_output(as_json=False):
         import asyncio
 
+        from coterie.machine.torch_device import best_device
         from coterie.serving import source as sources
-        from coterie.serving.replicas.replica import read_parent
         from coterie.serving.stages.outline import build_untrained
-        from coterie.serving.stages.stage import StageWorker
+        from coterie.serving.stages.stage import PredictionStage
+        from coterie.stages.measure import AgentService
+        from coterie.stages.processes import read_parent
+        from coterie.stages.worker import StageContext, StageWorker
         from coterie.transport.data.calls import CallAnswerer
 
+        # `--model` names code, so it comes from the command line and never from a connection.
         build = partial(build_untrained, sources.Source.find(source, runs), options.model)
-        worker = StageWorker(build, options.device)
-        asyncio.run(CallAnswerer(*read_parent(), name).run(worker.respond))
+        worker = StageWorker(
+            {"agent": AgentService, "predict": partial(PredictionStage, build=build)},
+            StageContext(options.device or best_device()),
+        )
+        about = [str(os.getpid()).encode()]
+        asyncio.run(CallAnswerer(*read_parent(), name, about).run(worker.respond))

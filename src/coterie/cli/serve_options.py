@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,24 +13,95 @@ import typer
 
 from coterie.cli.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.model_options import ModelOptions
-from coterie.cli.output import WriteOutput
+from coterie.cli.output import Memory, WriteOutput
 from coterie.errors import JobError
+from coterie.machine.memory_limit import parse_size
 from coterie.runs import events
 from coterie.runs.event_text import describe_version
 
 if TYPE_CHECKING:
+    from coterie.model_split import SplitPlan
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import Limits
     from coterie.serving.http.endpoint import Endpoint
     from coterie.serving.open import OpenedModel
     from coterie.serving.serving_log import ServingLog
 
-OWN_REPLICAS = "replica-"  # The prefix of local replicas, whose start is not printed.
+OWN_REPLICAS, OWN_AGENTS = "replica-", "stage-"  # The start of local processes is not printed.
 MAX_STAGES = 10  # The planner considers no more.
 
 
 @dataclass(frozen=True)
-class ServeOptions(ModelOptions):
+class SplitOptions(ModelOptions):
+    """The options that spread a model over several processes."""
+
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Run a language model on N local agents, which split it if it fits on none.",
+        ),
+    ] = None
+    memory: Memory = None
+    stages: Annotated[
+        str,
+        typer.Option(
+            metavar="N|auto",
+            help="Split the model's layers over N processes or joined machines. `auto` chooses N "
+            "from measurements, and is the default with `--agents`.",
+        ),
+    ] = ""
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            metavar="32|16|8|4",
+            help="The precision in which agents store the weights of a language model.",
+        ),
+    ] = None
+
+    def check(self) -> None:
+        """Raise JobError for invalid options."""
+        if self.bits not in (None, 32, 16, 8, 4):
+            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
+        if self.num_local < (self.num_stages or 1) and not getattr(self, "listen", ""):
+            raise JobError(
+                f"--agents {self.agents} is too few, because each stage needs an agent. Set it to "
+                f"{self.num_stages or 1} or more."
+            )
+
+    @property
+    def has_agents(self) -> bool:
+        """Whether an option is set that only the agents of a language model support."""
+        return (self.agents, self.memory_bytes, self.bits) != (None, None, None)
+
+    @property
+    def memory_bytes(self) -> int | None:
+        """The memory limit of each local agent."""
+        return None if self.memory is None else parse_size(self.memory)
+
+    @property
+    def num_local(self) -> int:
+        """The number of processes on this machine that hold stages."""
+        return (self.num_stages or 1) if self.agents is None else self.agents
+
+    @property
+    def num_stages(self) -> int | None:
+        """The number of pipeline stages, or None to choose it from measured times."""
+        if not self.stages:
+            return 1
+        if self.stages == "auto":
+            return None
+        if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
+            raise JobError(
+                f"--stages must be auto or a number from 1 to {MAX_STAGES}, but it is "
+                f"{self.stages!r}."
+            )
+        return int(self.stages)
+
+
+@dataclass(frozen=True)
+class ServeOptions(SplitOptions):
     """The options of `coterie serve`."""
 
     port: Annotated[
@@ -85,14 +158,6 @@ class ServeOptions(ModelOptions):
             help="Let other machines join at this address and serve requests too.",
         ),
     ] = ""
-    stages: Annotated[
-        str,
-        typer.Option(
-            metavar="N|auto",
-            help="Split the model's layers over N processes, or over N machines with "
-            "`--listen`. `auto` chooses N from measured times.",
-        ),
-    ] = "1"
     ship: Annotated[
         bool,
         typer.Option(
@@ -120,6 +185,11 @@ class ServeOptions(ModelOptions):
 
     def check(self) -> None:
         """Raise JobError for options that cannot be combined."""
+        super().check()
+        if self.has_agents and self.engine == "ray":
+            raise JobError("--engine ray does not support --agents, --memory or --bits. Remove it.")
+        if self.agents is not None and self.replicas > 1:
+            raise JobError("With --agents, the server chooses its replicas. Remove --replicas.")
         if self.engine not in ("local", "ray"):
             raise JobError(f"--engine must be local or ray, but it is {self.engine!r}.")
         if (self.num_stages != 1 or self.listen) and self.engine == "ray":
@@ -131,16 +201,10 @@ class ServeOptions(ModelOptions):
             raise JobError("--ray-address needs --engine ray.")
 
     @property
-    def num_stages(self) -> int | None:
-        """The number of pipeline stages, or None to choose it from measured times."""
-        if self.stages == "auto":
-            return None
-        if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
-            raise JobError(
-                f"--stages must be auto or a number from 1 to {MAX_STAGES}, but it is "
-                f"{self.stages!r}."
-            )
-        return int(self.stages)
+    def num_local(self) -> int:
+        if self.agents is not None:
+            return self.agents
+        return self.replicas * (1 if self.listen else super().num_local)
 
     @property
     def limits(self) -> Limits:
@@ -166,6 +230,7 @@ class ServeSession:
     endpoint: Endpoint
     log: ServingLog
     write_output: WriteOutput
+    _plan_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def report(self, name: str, version: str, can_chat: bool = False) -> None:
         """Log and print the server's address and the token that clients need."""
@@ -184,8 +249,24 @@ class ServeSession:
             lines.append(f"Clients need the token {token}")
         self.write_output({"url": url, "model": name, "version": version, "token": token}, lines)
 
+    def tell_plan(self, plan: SplitPlan) -> None:
+        """Log and print how a language model has been split."""
+        from coterie.planner.split.reasons import describe_layout
+
+        split = {key: value for key, value in asdict(plan).items() if key != "reasons"}
+        number = next(self._plan_numbers)
+        self.log.write(
+            events.Decision(
+                number=number,
+                cause="start" if number == 1 else "the agents have changed",
+                chosen={"strategy": describe_layout(plan), "split": split},
+                reasons=list(plan.reasons),
+            )
+        )
+        print(*plan.reasons, sep="\n", file=sys.stderr, flush=True)
+
     def tell(self, name: str, state: str, reason: str) -> None:
         """Log and print that a replica has joined or left."""
         self.log.write(events.Agent(member=name, state=state, reason=reason))
-        if state != "ready" or not name.startswith(OWN_REPLICAS):
+        if reason or not name.startswith((OWN_REPLICAS, OWN_AGENTS)):
             print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

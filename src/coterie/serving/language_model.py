@@ -13,8 +13,9 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.data.arrays import TensorSpec
-from coterie.data.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
+from coterie.data.chat_template import PLAIN_TEMPLATE, render_prompt
 from coterie.errors import JobError
+from coterie.serving.generation.base_engine import BaseEngine, end_tokens
 from coterie.serving.generation.choose_runner import UnsupportedModel
 from coterie.serving.generation.engine import Engine, EngineOptions
 from coterie.serving.generation.request import Output, Request, Sampling
@@ -56,7 +57,7 @@ class LanguageModel(TextGenerator):
     as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
     async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
     # Holds the engine, or the reason why there is none. Renamed copies of the model share it.
-    _engine: list[Engine | str] = field(default_factory=list, repr=False)
+    _engine: list[BaseEngine | str] = field(default_factory=list, repr=False)
 
     preprocessing = Preprocessing(TextGenerator.inputs, dict, (TOKEN_INPUTS[:1], TOKEN_INPUTS))
 
@@ -70,19 +71,17 @@ class LanguageModel(TextGenerator):
         return self._engine[0] if isinstance(self._engine[0], str) else ""
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> BaseEngine:
         """The generation engine. It is built on demand, because it prevents an export."""
         if obstacle := self.start_engine():
             raise JobError(obstacle)
-        assert isinstance(self._engine[0], Engine)
+        assert isinstance(self._engine[0], BaseEngine)
         return self._engine[0]
 
     @cached_property
     def end_tokens(self) -> frozenset[int]:
         """The tokens that end a response."""
-        configured = self.module.generation_config.eos_token_id
-        listed = configured if isinstance(configured, list) else [configured]
-        return frozenset({*listed, *end_token_ids(self.tokenizer)} - {None})
+        return end_tokens(self.module.generation_config, self.tokenizer)
 
     @cached_property
     def needs_generate(self) -> bool:

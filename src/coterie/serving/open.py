@@ -69,7 +69,7 @@ def open_model(
 def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageModel | None:
     """Describe a model that generates text, or return None if it is used in another way."""
     found, module = trained.source, trained.module
-    use_spec = _use_spec(found.spec, use)
+    use_spec = merged_use(found.spec, use)
     if not is_language_model(module) or not _generates_text(trained, use_spec):
         return None
     tokenizer = find_tokenizer(trained, use_spec.tokenizer)
@@ -104,7 +104,7 @@ def _generates_text(trained: TrainedModel, use: UseSpec) -> bool:
 def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) -> OpenedModel:
     """Add the preprocessing, output descriptions and batching rules to a loaded module."""
     found, module = trained.source, trained.module
-    use_spec = _use_spec(found.spec, use or {})
+    use_spec = merged_use(found.spec, use or {})
     if found.is_huggingface and use_spec.pooling is not False:
         module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
         trained = replace(trained, module=module)
@@ -182,7 +182,7 @@ def _find_once(source: str | Path, runs: str | Path, folder: Path) -> Source:
     return Source.find(source, runs)
 
 
-def _use_spec(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
+def merged_use(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
     """Apply overrides to the job's `use` section, and validate the result."""
     kept = getattr(spec, "use", None) or UseSpec()
     if not changes:

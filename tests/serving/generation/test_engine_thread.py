@@ -14,7 +14,7 @@ PATIENCE_S = 60
 
 
 class CountingEngine:
-    limits, max_running = Limits(8, 4), 1
+    limits, max_running, outage = Limits(8, 4), 1, ""
 
     def __init__(self):
         self.left, self.ids = {}, itertools.count()

@@ -43,7 +43,7 @@ def test_only_named_tensors_are_read_also_of_a_deleted_file(weights_file):
     module = nn.Sequential(nn.Flatten(), nn.Linear(4, 3, device="meta"))
     weights = MappedWeights.open(Source.find(weights_file), "best", module)
     weights_file.unlink()
-    (part,) = map(safetensors.torch.load, weights.parts(["1.bias"]))
+    (part,) = weights.parts(["1.bias"])
     assert {name: each.tolist() for name, each in part.items()} == {"1.bias": bias}
 
 

@@ -15,8 +15,9 @@ from coterie.serving.replicas.wire import Request, response_from_frames
 from coterie.serving.source import Source
 from coterie.serving.stages import stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
-from coterie.serving.stages.pipeline import RemoteStage
 from coterie.serving.stages.service import PipelineKeeper, StageSettings
+from coterie.stages.pool import AgentPool, RemoteAgent, in_process_agent
+from coterie.stages.worker import StageContext
 from coterie.transport.data.calls import CallLost
 from tests.support.served_run import PATH, REQUEST, make_run, save_weights
 
@@ -30,24 +31,32 @@ class Machines:
         self.source, self.outline = source, Outline.open(source)
         self.workers, self.changes, self.faults = {}, [], {}
         self.turn = asyncio.Lock()
-        settings = StageSettings(self.outline, num_stages, ["own"], can_grow)
-        self.keeper = PipelineKeeper(settings, self.weights(), lambda *c: self.changes.append(c))
+        settings = StageSettings(self.outline, num_stages, can_grow)
+        self.keeper = PipelineKeeper(
+            AgentPool(), settings, self.weights(), lambda *c: self.changes.append(c)
+        )
 
     def weights(self):
         return MappedWeights.open(self.source, "best", self.outline.model.module)
 
     def join(self, *names):
         for name in names:
-            self.workers[name] = stage.StageWorker(partial(build_untrained, self.source, ""), "cpu")
-            self.keeper.join(RemoteStage(name, self.call))
+            worker = stage.PredictionStage(
+                StageContext(), partial(build_untrained, self.source, "")
+            )
+            self.workers[name] = worker
+            respond = in_process_agent(name, {"predict": lambda _, worker=worker: worker}).send
+            self.keeper.agents.add(
+                RemoteAgent(name, partial(self.call, name, respond), name == "own")
+            )
 
-    async def call(self, name, frames):
-        fault = self.faults.pop((name, frames[0]), None)
+    async def call(self, name, respond, frames):
+        fault = self.faults.pop((name, json.loads(frames[0])[0].removeprefix("predict.")), None)
         if fault == "dies":
-            self.keeper.leave(name)
+            self.keeper.agents.remove(name)
             raise CallLost(name, was_sent=True)
         async with self.turn:  # torch traces in one thread of a process at a time
-            return [fault.encode()] if fault else await self.workers[name].respond(frames)
+            return [json.dumps([fault]).encode()] if fault else await respond(frames)
 
     async def pipelines(self, num):
         while len(self.keeper.pool.routing.loads) != num:
@@ -106,14 +115,14 @@ def test_a_spare_machine_takes_the_layers_of_one_that_dies_with_a_request(serve)
     async def play(machines):
         machines.join("pi", "pc")
         ((victim, _),) = await machines.pipelines(1)
-        machines.faults[victim, stage.RUN] = "dies"
+        machines.faults[victim, "run"] = "dies"
         assert await asyncio.gather(*(machines.infer() for _ in range(5))) == [[2, 4]] * 5
         assert await machines.pipelines(1) == [sorted({"own", "pi", "pc"} - {victim})]
 
     serve(play)
 
 
-@pytest.mark.parametrize("command", [stage.MEASURE, stage.STORE, stage.LOAD])
+@pytest.mark.parametrize("command", ["measure", "store", "load"])
 @pytest.mark.parametrize("fault", ["dies", "OSError: disk full"])
 def test_a_machine_that_fails_before_it_answers_is_replaced(serve, command, fault):
     async def play(machines):
@@ -149,7 +158,7 @@ def test_an_error_of_the_model_costs_its_request_only(serve):
     async def play(machines):
         machines.join("pi")
         await machines.pipelines(1)
-        machines.faults["pi", stage.RUN] = "IndexError: out of range"
+        machines.faults["pi", "run"] = "IndexError: out of range"
         status, error = await machines.infer()
         assert (status, error.endswith("IndexError: out of range on pi")) == (500, True)
         assert await machines.infer() == [2, 4]
@@ -161,7 +170,7 @@ def test_weights_that_cannot_be_stored_leave_the_old_ones_answering(serve, caplo
     async def play(machines):
         machines.join("pi")
         await machines.pipelines(1)
-        machines.faults["pi", stage.STORE] = "OSError: disk full"
+        machines.faults["pi", "store"] = "OSError: disk full"
         save_weights(machines.source.path, 3)
         machines.keeper.use(machines.weights())
         while "disk full" not in caplog.text + str(machines.changes):

@@ -15,8 +15,11 @@ from safetensors.torch import save_file
 from coterie.serving.open import open_model
 from coterie.serving.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
-from coterie.serving.stages.pipeline import RemoteStage, StagedModel
-from coterie.serving.stages.stage import StageWorker
+from coterie.serving.stages.pipeline import StagedModel, stage_calls
+from coterie.serving.stages.service import load_stage, store_weights
+from coterie.serving.stages.stage import PredictionStage, write_order
+from coterie.stages.pool import in_process_agent
+from coterie.stages.worker import StageContext
 
 NETS = """
 import torch
@@ -78,13 +81,16 @@ def saved_run(tmp_path, monkeypatch):
 async def answer_in_stages(source, outline, workers, inputs):
     weights = MappedWeights.open(source, "best", outline.model.module)
     names = [layer.name for layer in outline.chain]
-    stages = [RemoteStage(name, lambda name, f: workers[name].respond(f)) for name in workers]
+    stages = [in_process_agent(n, {"predict": lambda _, w=w: w}) for n, w in workers.items()]
     for index, (stage, layers) in enumerate(zip(stages, [names[:1], names[1:]], strict=True)):
-        *_, layers_s = await stage.measure_layers(outline)
+        order = write_order(outline.model.signature, names[1:])
+        layers_s = (await stage.call("predict.measure", order)).values["layers_s"]
         assert [seconds > 0 for seconds in layers_s] == [True] * len(names)
-        await stage.store(weights.parts(n for each in layers for n in outline.weight_names[each]))
-        await stage.load(outline, names[1:2], index)
-    model = StagedModel(outline.model, [s.run for s in stages], asyncio.get_running_loop())
+        await store_weights(
+            stage, weights.parts(n for each in layers for n in outline.weight_names[each])
+        )
+        await load_stage(stage, outline, names[1:2], index)
+    model = StagedModel(outline.model, stage_calls(stages), asyncio.get_running_loop())
     return await asyncio.to_thread(model.predict, inputs)
 
 
@@ -96,7 +102,9 @@ def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     source = saved_run(name)
     outline = Outline.open(source)
     assert all(parameter.is_meta for parameter in outline.model.module.parameters())
-    workers = {name: StageWorker(partial(build_untrained, source, ""), "cpu") for name in "ab"}
+    workers = {
+        name: PredictionStage(StageContext(), partial(build_untrained, source, "")) for name in "ab"
+    }
     inputs = {"input": np.random.default_rng(0).random((5, 6), np.float32)}
     answered = asyncio.run(answer_in_stages(source, outline, workers, inputs))
     sizes = [sum(p.numel() for p in worker.module.parameters()) for worker in workers.values()]

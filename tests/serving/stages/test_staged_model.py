@@ -11,21 +11,21 @@ import torch
 from coterie.data.arrays import TensorSpec
 from coterie.serving.preprocessing import Preprocessing
 from coterie.serving.stages.pipeline import StagedModel
-from coterie.serving.stages.stage import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import TorchModel
+from coterie.stages.wire import Message
 
 
 def test_parts_follow_one_another_and_come_back_in_order():
     num_open, most_open = 0, 0
 
-    async def double(frames):
+    async def double(request):
         nonlocal num_open, most_open
         num_open += 1
         most_open = max(most_open, num_open)
-        (values,) = unpack_tensors(frames).values()
+        (values,) = request.tensors.values()
         await asyncio.sleep(0.001 * float(values[0]))  # the first part takes longest
         num_open -= 1
-        return pack_tensors({"output": 2 * values})
+        return Message(tensors={"output": 2 * values})
 
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)

@@ -73,9 +73,6 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
     else:
         values_SS = work.context_tokens * shards.total("cache_values")
         values_SS += work.batch_tokens * shards.largest("saved_values")
-        if shards.has_ends and mode.bits == 16:  # A tied head is packed beside the embeddings.
-            both_params = 2 * shards.size.vocabulary_size * shards.size.hidden_size
-            held_SS += WEIGHT_BYTES[16] * max(0, both_params - shards.size.ends.params)
     return held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
 
 

@@ -14,7 +14,7 @@ from coterie.serving.batching import Unavailable
 from coterie.serving.generation.request import Output, Request
 
 if TYPE_CHECKING:
-    from coterie.serving.generation.engine import Engine
+    from coterie.serving.generation.base_engine import BaseEngine
 
 Deliver = Callable[[Output | Exception], object]
 
@@ -32,8 +32,7 @@ class _Submission:
 class EngineThread:
     """Steps an engine while it has requests, and refuses more than it can queue."""
 
-    def __init__(self, engine: Engine, max_waiting: int = 64) -> None:
-        self.limits = engine.limits
+    def __init__(self, engine: BaseEngine, max_waiting: int = 64) -> None:
         self.num_steps = 0
         self._engine = engine
         self._max_requests = engine.max_running + max_waiting
@@ -65,9 +64,11 @@ class EngineThread:
 
         Raises:
             InvalidRequest: If the model cannot answer the request.
-            Unavailable: If too many requests are waiting, or the thread has been closed.
+            Unavailable: If too many requests are waiting, or the engine cannot run.
         """
-        self.limits.check(request)
+        if outage := self._engine.outage:
+            raise Unavailable(outage)
+        self._engine.limits.check(request)
         submission = _Submission(request, deliver)
         with self._lock:
             if self._is_closed:

@@ -21,9 +21,8 @@ BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen
 
 def fuse_blocks(model: nn.Module) -> None:
     """Make every block that has the standard structure use `FusedBlock` for packed batches."""
-    for block in [part for part in model.modules() if type(part).__name__ in BLOCKS]:
-        if _is_standard(block):
-            block.forward = FusedBlock(block)
+    for block in [part for part in model.modules() if can_fuse(part)]:
+        block.forward = FusedBlock(block)
 
 
 class FusedBlock:
@@ -111,7 +110,10 @@ class _Columns(nn.Module):
         return outputs[..., self._columns].contiguous()
 
 
-def _is_standard(block: Any) -> bool:
+def can_fuse(block: Any) -> bool:
+    """Check whether a module is a block with the standard structure."""
+    if type(block).__name__ not in BLOCKS:
+        return False
     attention, mlp = block.self_attn, block.mlp
     if {type(attention).__module__, type(mlp).__module__} != {type(block).__module__}:
         return False

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.machine.torch_internals import float16_product
+from coterie.shards.frozen import FrozenWeight
 
 Product = Callable[[Tensor], Tensor]
 
@@ -23,6 +24,7 @@ FLOAT16_MAX_EXPONENT = 15
 # largest. Its error is then far below float32's rounding of the sum that it is added to.
 MAX_SCALED_ERROR = 2.0**-25
 FEW_ROWS = 16  # Up to here, BLAS is faster with the weights as the left operand.
+SLICE_VALUES = 1 << 23  # Packing needs a float32 copy, so larger matrices are packed in slices.
 CHECKED_ROWS = 256  # at a time, so that the check needs no second copy of a matrix
 
 
@@ -34,6 +36,12 @@ class LinearWeights(NamedTuple):
     down_RI: Tensor
     up_OR: Tensor
 
+    @classmethod
+    def plain(cls, weight_OI: Tensor, bias_O: Tensor | None) -> LinearWeights:
+        """Describe a layer without an adapter."""
+        num_outputs, num_inputs = weight_OI.shape
+        return cls(weight_OI, bias_O, torch.empty(0, num_inputs), torch.empty(num_outputs, 0))
+
 
 class FastLinear(nn.Module):
     """Linear layers that read the same input, as one matrix product in float32."""
@@ -41,10 +49,9 @@ class FastLinear(nn.Module):
     def __init__(self, layers: Sequence[LinearWeights]) -> None:
         super().__init__()
         weights = [layer.weight_OI for layer in layers]
-        weight_OI = torch.cat(weights) if len(weights) > 1 else weights[0]
-        packed = _pack(weight_OI)
+        packed = _pack(weights)
         self.is_packed = packed is not None
-        self._product, self.scale = packed or (_float32_product(weight_OI.float()), 1.0)
+        self._product, self.scale = packed or (_float32_product(_joined(weights).float()), 1.0)
         self.bias_O: Tensor | None = None
         if any(layer.bias_O is not None for layer in layers):
             biases = [torch.zeros(len(w)) if b is None else b.float() for w, b, *_ in layers]
@@ -78,10 +85,13 @@ def linear_weights(layer: Any) -> LinearWeights | None:
         return _lora_weights(layer)
     if type(layer) not in (nn.Linear, Conv1D):
         return None
-    weight_OI = layer.weight.detach() if type(layer) is nn.Linear else layer.weight.detach().t()
-    bias_O = None if layer.bias is None else layer.bias.detach()
-    num_outputs, num_inputs = weight_OI.shape
-    return LinearWeights(weight_OI, bias_O, torch.empty(0, num_inputs), torch.empty(num_outputs, 0))
+    stored = layer.weight
+    if isinstance(stored, FrozenWeight):
+        stored = getattr(stored.matrices[0], "values", None)
+    if stored is None:  # Packing would enlarge a quantized matrix.
+        return None
+    weight_OI = stored.detach() if type(layer) is nn.Linear else stored.detach().t()
+    return LinearWeights.plain(weight_OI, None if layer.bias is None else layer.bias.detach())
 
 
 def replace_linear_layers(module: nn.Module) -> None:
@@ -101,19 +111,40 @@ def packable_weights(module: nn.Module) -> list[str]:
     return [f"{name}.weight" for name, part in module.named_modules() if type(part) is nn.Linear]
 
 
-def _pack(weight_OI: Tensor) -> tuple[Product, float] | None:
-    """Return the product with a scaled float16 matrix and its scale, if that matrix is exact."""
-    low, high = weight_OI.aminmax()
-    largest = max(float(high), -float(low))
+def slice_rows(num_inputs: int) -> int:
+    """Return the number of a matrix's rows that are packed at once."""
+    return max(1, SLICE_VALUES // num_inputs // CHECKED_ROWS) * CHECKED_ROWS
+
+
+def _pack(weights: Sequence[Tensor]) -> tuple[Product, float] | None:
+    """Return the product with scaled float16 matrices and their scale, if they are exact."""
+    largest = max(abs(float(end)) for weight_OI in weights for end in weight_OI.aminmax())
     if not 2.0**-30 < largest < 2.0**30:
         return None
     scale = 2.0 ** (math.frexp(largest)[1] - FLOAT16_MAX_EXPONENT)  # A power of two is exact.
-    scaled_OI = weight_OI.to(torch.float32, copy=True).div_(scale).contiguous()
-    for rows in torch.split(scaled_OI, CHECKED_ROWS):
-        if rows.half().float().sub_(rows).abs_().max() > MAX_SCALED_ERROR:
+    if sum(each.numel() for each in weights) <= SLICE_VALUES:
+        weights = [_joined(weights)]
+    num_rows = slice_rows(weights[0].shape[1])
+    products = []
+    for part_OI in (part for each in weights for part in torch.split(each, num_rows)):
+        if (product := _pack_slice(part_OI, scale)) is None:
             return None
-    product = float16_product(scaled_OI)
-    return None if product is None else (product, scale)
+        products.append(product)
+    if len(products) == 1:
+        return products[0], scale
+    return lambda rows_TI: torch.cat([each(rows_TI) for each in products], 1), scale
+
+
+def _pack_slice(weight_OI: Tensor, scale: float) -> Product | None:
+    scaled_OI = torch.empty(weight_OI.shape, dtype=torch.float32).copy_(weight_OI).div_(scale)
+    for rows in torch.split(scaled_OI, CHECKED_ROWS):
+        if not rows.half().float().sub_(rows).abs_().max() <= MAX_SCALED_ERROR:
+            return None
+    return float16_product(scaled_OI)
+
+
+def _joined(weights: Sequence[Tensor]) -> Tensor:
+    return torch.cat([*weights]) if len(weights) > 1 else weights[0]
 
 
 def _float32_product(weight_OI: Tensor) -> Product:

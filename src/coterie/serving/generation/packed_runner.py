@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from coterie.serving.generation.scheduler import Allocate, Batch, Chunk
+from coterie.serving.generation.scheduler import Allocate, Batch, Chunk, Release
 
 ATTENTION = "coterie_cached"  # The registry is global, so training uses another name.
 
@@ -43,31 +43,52 @@ def cache_shape(config: Any, capacity: int) -> tuple[int, ...]:
     return config.num_hidden_layers, 1, 2 * num_heads, capacity, size
 
 
+def use_cached_attention(model: Any, device: torch.device) -> Tensor:
+    """Let a model accept a `packed_batch`, and return the attention mask to pass with one."""
+    import transformers
+
+    transformers.AttentionInterface.register(ATTENTION, _attention)
+    masks = transformers.AttentionMaskInterface
+    masks.register(ATTENTION, masks()["sdpa"])
+    model.set_attn_implementation(ATTENTION)
+    # Given a mask with four dimensions, the model does not spend time on building its own.
+    return torch.ones(1, 1, 1, 1, dtype=torch.bool, device=device)
+
+
+class KvCaches:
+    """The KV cache of each sequence. `like` is a cache without room for any token."""
+
+    def __init__(self, like: Tensor) -> None:
+        self._like = like
+        self.tensors: dict[int, Tensor] = {}
+
+    def apply(self, changes: Sequence[Allocate | Release]) -> None:
+        """Allocate, copy and free caches as the scheduler has decided."""
+        *leading, _, head_size = self._like.shape
+        for change in changes:
+            if isinstance(change, Release):
+                self.tensors.pop(change.id, None)
+                continue
+            cache = self._like.new_empty((*leading, change.capacity, head_size))
+            if num_copied := change.num_copied:
+                cache[..., :num_copied, :] = self.tensors[change.source][..., :num_copied, :]
+            self.tensors[change.id] = cache
+
+
 class PackedRunner:
     """Runs batches on a Hugging Face model, which still accepts ordinary calls as well."""
 
     splits_prompts = True
 
     def __init__(self, model: Any) -> None:
-        import transformers
-
-        transformers.AttentionInterface.register(ATTENTION, _attention)
-        masks = transformers.AttentionMaskInterface
-        masks.register(ATTENTION, masks()["sdpa"])
-        model.set_attn_implementation(ATTENTION)
-        self._model = model
-        self._dtype, self._device = model.dtype, model.device
-        self._caches: dict[int, Tensor] = {}
-        # Given a mask with four dimensions, the model does not spend time on building its own.
-        self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=self._device)
+        self._model, self._device = model, model.device
+        self._unused_mask = use_cached_attention(model, self._device)
+        like = torch.empty(cache_shape(model.config, 0), dtype=model.dtype, device=self._device)
+        self._caches = KvCaches(like)
 
     def run(self, batch: Batch) -> Tensor:
         """Compute a batch, and return one row of logits for each chunk that needs them."""
-        for change in batch.changes:
-            if isinstance(change, Allocate):
-                self._allocate(change)
-            else:
-                self._caches.pop(change.id, None)
+        self._caches.apply(batch.changes)
         chunks = batch.chunks
         tokens = [token for chunk in chunks for token in chunk.tokens]
         positions = [chunk.start + i for chunk in chunks for i in range(len(chunk.tokens))]
@@ -80,20 +101,13 @@ class PackedRunner:
             use_cache=False,
             return_dict=True,
             logits_to_keep=torch.tensor(last or [0], device=self._device),
-            packed_batch=PackedBatch(chunks, self._caches),
+            packed_batch=PackedBatch(chunks, self._caches.tensors),
         ).logits
         return logits_1BV[0, : len(last)]
 
     def clear(self) -> None:
         """Free all caches."""
-        self._caches.clear()
-
-    def _allocate(self, change: Allocate) -> None:
-        shape = cache_shape(self._model.config, change.capacity)
-        cache = torch.empty(shape, dtype=self._dtype, device=self._device)
-        if num_copied := change.num_copied:
-            cache[..., :num_copied, :] = self._caches[change.source][..., :num_copied, :]
-        self._caches[change.id] = cache
+        self._caches.tensors.clear()
 
 
 class PackedBatch:

@@ -7,7 +7,7 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Literal
 
-from coterie.errors import JobError
+from coterie.errors import CoterieError, JobError
 
 FinishReason = Literal["stop", "length"]
 
@@ -22,6 +22,10 @@ RANGES = {
     "repetition_penalty": (0.01, 100),
 }
 MAX_BIAS = 100
+
+
+class GenerationError(CoterieError):
+    """The model failed while it computed a response."""
 
 
 class InvalidRequest(JobError):

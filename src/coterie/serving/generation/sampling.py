@@ -7,15 +7,45 @@ therefore the same in any batch and on any replica, as long as the logits are.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.serving.generation.request import Sampling
+from coterie.serving.generation.request import GenerationError, Sampling
 
 Logits = NDArray[np.float32]
 
 MIN_TEMPERATURE = 1e-5  # Dividing by less could overflow, and the choice is greedy anyway.
+
+
+class Sampled(NamedTuple):
+    """A chosen token, with log-probabilities if the request asks for them."""
+
+    token: int
+    logprob: float | None = None
+    top: tuple[tuple[int, float], ...] = ()
+
+
+def sample_output(
+    logits_V: Logits, sampling: Sampling, tokens: list[int], num_prompt: int, num_top: int | None
+) -> Sampled:
+    """Choose the next token, or raise `GenerationError` if the logits are not finite."""
+    if not np.isfinite(logits_V.max()):
+        raise GenerationError(
+            "The model computed logits that are not finite. Check whether its training "
+            "diverged, or load it in float32."
+        )
+    token = sample(logits_V, sampling, tokens, num_prompt)
+    if num_top is None:
+        return Sampled(token)
+    return Sampled(token, *log_probabilities(logits_V, token, num_top))
+
+
+def has_penalties(sampling: Sampling) -> bool:
+    """Check whether sampling reads the earlier tokens, and not just their number."""
+    has_additive = bool(sampling.presence_penalty or sampling.frequency_penalty)
+    return has_additive or sampling.repetition_penalty != 1
 
 
 def sample(logits_V: Logits, sampling: Sampling, tokens: list[int], num_prompt: int) -> int:

@@ -88,27 +88,34 @@ class Scheduler:
         """Put a sequence at the end of the queue."""
         self.waiting.append(sequence)
 
-    def schedule(self) -> Batch:
-        """Return the next batch. Call `advance` once it has been computed."""
+    def schedule(self, num_in_flight: int = 1) -> Batch:
+        """Return the next batch, which is empty if every sequence awaits its sampled token.
+
+        The sequences are spread over `num_in_flight` batches, which must be computed in order. Call
+        `advance` before the next call.
+        """
         self._grow_caches()
         self._admit_waiting()
-        batch = Batch(tuple(self._changes), self._choose_chunks())
+        max_chunks = math.ceil(len(self.running) / num_in_flight)
+        if not (chunks := self._choose_chunks()[:max_chunks]):
+            return Batch((), ())
+        batch = Batch(tuple(self._changes), chunks)
         self._changes.clear()
         return batch
 
     def advance(self, batch: Batch) -> None:
-        """Record that a batch has been computed. The caller appends the tokens that it samples."""
+        """Count a batch as computed. The caller appends the tokens that it samples."""
         ends = {chunk.id: chunk.start + len(chunk.tokens) for chunk in batch.chunks}
         for sequence in self.running:
             sequence.num_computed = ends.get(sequence.id, sequence.num_computed)
 
-    def remove(self, sequence: Sequence) -> None:
+    def remove(self, sequence: Sequence, keeps_cache: bool = True) -> None:
         """Remove a finished or cancelled sequence, and keep its cache for later prompts."""
         if sequence in self.waiting:
             self.waiting.remove(sequence)
             return
         self.running.remove(sequence)
-        if self.splits_prompts and sequence.num_computed >= PREFIX_BLOCK_TOKENS:
+        if keeps_cache and self.splits_prompts and sequence.num_computed >= PREFIX_BLOCK_TOKENS:
             self.finished.append(sequence)
         else:
             self._release(sequence)
@@ -143,7 +150,7 @@ class Scheduler:
 
     def _start(self, sequence: Sequence) -> None:
         """Give a sequence its cache, with the longest prefix that has been computed already."""
-        source, num_shared = self._longest_prefix(sequence)
+        source, num_shared = self.longest_prefix(sequence)
         is_finished = source in self.finished
         if is_finished:
             self.finished.remove(source)  # It must not be evicted before it has been copied.
@@ -159,7 +166,7 @@ class Scheduler:
             else:
                 self._release(source)
 
-    def _longest_prefix(self, sequence: Sequence) -> tuple[Sequence, int]:
+    def longest_prefix(self, sequence: Sequence) -> tuple[Sequence, int]:
         """Return the sequence whose cache has the longest prefix of this one, and its length."""
         best, num_best = sequence, 0
         for other in (*self.running, *self.finished) if self.splits_prompts else ():
@@ -174,7 +181,8 @@ class Scheduler:
         """Take one token from each sequence that is decoding, and fill the batch with prompts."""
         chunks: list[Chunk] = []
         budget = self.max_batch_tokens
-        for sequence in sorted(self.running, key=lambda each: each.num_pending > 1):
+        pending = [each for each in self.running if each.num_pending]
+        for sequence in sorted(pending, key=lambda each: each.num_pending > 1):
             if budget <= 0:
                 break
             start, num_pending = sequence.num_computed, sequence.num_pending

@@ -103,6 +103,8 @@ class ServingApp:
 
     def _with_engine(self, model: Any) -> Any:
         """Give a language model its thread, or warn that it serves only the other protocols."""
+        if model.async_engine is not None:  # A split model keeps its engine for newer weights.
+            return model
         if obstacle := model.start_engine(self.limits.max_batch):
             _LOGGER.warning("The OpenAI API is not available for %s. %s", model.name, obstacle)
             return model

@@ -6,10 +6,11 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job
 from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.errors import CoterieError, JobError, quoted
@@ -19,6 +20,9 @@ from coterie.stages.admission import ReplicaAdmission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
 from coterie.transport.data.calls import CallLost, CallServer
+
+if TYPE_CHECKING:
+    from coterie.stages.open_pool import PoolSettings
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -39,10 +43,9 @@ class Invitation:
     limits: Mapping[str, Any]
     ships_code: bool
     on_open: Callable[[str, JoinKey], object]
-    has_stages: bool = False
 
     def __post_init__(self) -> None:
-        is_folder = self.source.is_huggingface and not self.has_stages
+        is_folder = self.source.is_huggingface
         # The modules of sentence-transformers are in subfolders, which are not sent.
         if self.source.spec is None and (
             not is_folder or (self.source.path / "modules.json").exists()
@@ -52,15 +55,29 @@ class Invitation:
                 "that describes it. Remove --listen."
             )
 
-    def open(
-        self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
-    ) -> ReplicaAdmission:
-        """Start admitting machines, and tell them the job and the `address` to connect to."""
+    def extend(self, pool: PoolSettings) -> PoolSettings:
+        """Let other machines join the agents of a split model."""
+        return replace(
+            pool,
+            job=self._job(),
+            listen=self.listen,
+            ships_code=self.ships_code,
+            on_listen=self.on_open,
+        )
+
+    def _job(self) -> Job | None:
         job = self.source.job and self.source.job.model_copy(update={"root": self.source.root})
         if job and isinstance(job.task, TableSpec | ImagesSpec):
             # Replicas read no training data, but would refuse a path outside their root.
             task = job.task.model_copy(update={"train": ".", "test": None})
             job = job.model_copy(update={"task": task})
+        return job
+
+    def open(
+        self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
+    ) -> ReplicaAdmission:
+        """Start admitting machines, and tell them the job and the `address` to connect to."""
+        job = self._job()
         code = read_sources(job) if job else {}
         offer = {
             "kind": "serving",
@@ -69,7 +86,6 @@ class Invitation:
             "model": model,
             "limits": dict(self.limits),
             "address": address,
-            "has_stages": self.has_stages,
         }
         shipped = check_shippable(code) if self.ships_code else {}
         welcome = Welcome(job=offer, code_digests=digests(code), source_files=shipped)

@@ -13,15 +13,11 @@ from typing import Any
 
 import yaml
 
-from coterie.config.job import parse_job
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
 from coterie.serving.open import open_model
 from coterie.serving.replicas.model_files import LOAD, ModelFiles
 from coterie.serving.replicas.replica import ending_on_hang, respond
-from coterie.serving.source import Source
-from coterie.serving.stages.outline import build_untrained
-from coterie.serving.stages.stage import StageWorker
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.data.calls import CallAnswerer
 
@@ -62,17 +58,11 @@ def run_joined_replica(
         JoinError: If the connection to the server is lost.
     """
     job = {**offer["run"], "root": str(root.resolve())}
-    worker: StageWorker | JoinedReplica
-    if offer["has_stages"]:
-        source = Source(root / "job.yaml", offer["model"], parse_job(job), task=offer["task"])
-        worker = StageWorker(partial(build_untrained, source, ""))
-    else:
-        worker = JoinedReplica(partial(open_sent, job, offer["model"]), Limits(**offer["limits"]))
+    worker = JoinedReplica(partial(open_sent, job, offer["model"]), Limits(**offer["limits"]))
 
     async def run() -> None:
         async with ending_on_hang() as on_hang:
-            if isinstance(worker, JoinedReplica):
-                worker.on_hang = on_hang
+            worker.on_hang = on_hang
             await CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.respond)
 
     asyncio.run(run())

@@ -12,6 +12,7 @@ from typing import Any
 
 from coterie.runs.best_weights import best_file
 from coterie.runs.signature import SIGNATURE_EVENT
+from coterie.runs.stored_weights import StoredWeights
 from coterie.serving.source import Source
 
 EVENTS_FILE = "events.jsonl"
@@ -43,7 +44,7 @@ class ModelFiles:
         events = (
             json.dumps({"kind": SIGNATURE_EVENT, "task": source.task, **event}) if event else ""
         )
-        files = {EVENTS_FILE: events.encode(), best_file(source.task): _mapped(weights.path)}
+        files = {EVENTS_FILE: events.encode(), best_file(source.task): _weights_file(weights)}
         return cls(weights.version, source.learner, files)
 
     def frames(self) -> Sequence[Any]:
@@ -69,6 +70,15 @@ class ModelFiles:
             if name == EVENTS_FILE or HUGGINGFACE_FILES.fullmatch(name):
                 (folder / Path(name).name).write_bytes(content)
         return f"{folder}/{self.learner}" if self.learner else str(folder)
+
+
+def _weights_file(weights: StoredWeights) -> bytes | memoryview:
+    """Return the contents of one safetensors file with all weights."""
+    if not weights.shards:
+        return _mapped(weights.path)
+    from coterie.shards.weights_files import TensorFiles  # A front otherwise needs no torch.
+
+    return b"".join(TensorFiles.open(weights.paths).blocks())
 
 
 def _mapped(path: Path) -> memoryview:

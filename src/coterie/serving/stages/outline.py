@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-import safetensors.torch
 import torch
 from torch import Tensor, nn
 
@@ -51,16 +50,16 @@ class MappedWeights:
         own = module.state_dict().items()
         return cls(stored.version, {name: fitting[name].to(like.dtype) for name, like in own})
 
-    def parts(self, names: Iterable[str]) -> Iterator[bytes]:
-        """Yield the named tensors in safetensors format, grouping the small ones."""
+    def parts(self, names: Iterable[str]) -> Iterator[dict[str, Tensor]]:
+        """Yield the named tensors in parts, grouping the small ones."""
         part: dict[str, Tensor] = {}
         for name in names:
-            part[name] = self.tensors[name].clone()  # safetensors refuses shared memory
+            part[name] = self.tensors[name]
             if sum(each.nbytes for each in part.values()) >= PART_BYTES:
-                yield safetensors.torch.save(part)
+                yield part
                 part = {}
         if part:
-            yield safetensors.torch.save(part)
+            yield part
 
 
 @dataclass(frozen=True)

@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
+
+from torch import Tensor
 
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, plan_pipelines
 from coterie.errors import JobError
 from coterie.serving.http.app import Limits
 from coterie.serving.replacing import NewerModels
-from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.wire import Frames
 from coterie.serving.stages.outline import MappedWeights, Outline
-from coterie.serving.stages.pipeline import Pipeline, RemoteStage, StageFailed, with_batching
-from coterie.stages.processes import ReplicaProcesses, parent_line, share_machine
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.data.calls import CallLost, CallServer
+from coterie.serving.stages.pipeline import Pipeline, with_batching
+from coterie.serving.stages.planning_loop import Keeper, together
+from coterie.serving.stages.stage import write_order
+from coterie.stages.open_pool import PoolSettings, open_pool
+from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
+from coterie.stages.wire import Message
+from coterie.transport.data.calls import CallLost
 
 _LOGGER = logging.getLogger("coterie.serving")
 
-RETRY_S = 30.0
 RESTART_S = 60.0  # how long requests wait for a lost stage's layers to be reloaded
 
 
@@ -35,12 +38,11 @@ class StageSettings:
 
     outline: Outline
     num_stages: int | None  # None chooses the number from measured times.
-    own_names: Collection[str]  # the names of the local processes
     can_grow: bool  # whether other machines may join
     limits: Limits = field(default_factory=Limits)
 
 
-class PipelineKeeper:
+class PipelineKeeper(Keeper):
     """Forms pipelines from the connected machines, and adds them to a pool as replicas.
 
     `on_change` is called with the name of a machine or pipeline, its new state and the reason.
@@ -48,83 +50,60 @@ class PipelineKeeper:
 
     def __init__(
         self,
+        agents: AgentPool,
         settings: StageSettings,
         weights: MappedWeights,
-        on_change: Callable[[str, str, str], object],
+        on_change: OnChange,
     ) -> None:
-        self.pool = ReplicaPool(lambda name, frames, *_: self._running[name][1].call(frames), 0.0)
-        self.stages: dict[str, RemoteStage] = {}
-        self.has_begun = asyncio.Event()  # set once it serves or waits for other machines
-        self._settings, self._weights, self._on_change = settings, weights, on_change
-        self._measured: dict[str, MeasuredMachine] = {}
+        super().__init__(agents, on_change)
+        self.pool = ReplicaPool(self._call, 0.0)
+        self._settings, self._weights = settings, weights
+        self._measured: dict[str, tuple[RemoteAgent, MeasuredMachine]] = {}
         self._own_devices: dict[str, str] = {}
         self._running: dict[str, tuple[PipelinePlan, Pipeline]] = {}
-        self._is_changed = asyncio.Event()
         self._lack = ""  # the last reported reason why no pipeline is possible
-
-    def join(self, stage: RemoteStage) -> None:
-        """Add a machine that has connected."""
-        self.stages.setdefault(stage.name, stage)
-        self._is_changed.set()
-
-    def leave(self, name: str) -> None:
-        """Remove a machine, and stop routing requests to its pipeline."""
-        if (stage := self.stages.pop(name, None)) is not None:
-            stage.is_lost = True
-        if name not in self._settings.own_names:  # Local processes restart with the same speed.
-            self._measured.pop(name, None)
-        for plan, pipeline in self._running.values():
-            if pipeline.lost:
-                self.pool.leave(plan.name)
-        self._is_changed.set()
 
     def use(self, weights: MappedWeights) -> None:
         """Switch to other weights, one pipeline at a time."""
         self._weights = weights
-        self._is_changed.set()
+        self.agents.changed.set()
 
-    async def keep(self) -> None:
-        """Replan after each change, or raise `JobError` if the first plan cannot start."""
-        while await self._is_changed.wait():
-            self._is_changed.clear()
-            try:
-                await self._follow()
-            except CallLost:
-                continue  # The loss triggers another plan.
-            except StageFailed as error:
-                if not self.has_begun.is_set():
-                    raise JobError(f"A stage failed to load: {error}") from None
-                self._set_aside(error)
-
-    def _set_aside(self, error: StageFailed) -> None:
-        """Plan without a failed machine. A local process is retried later."""
-        stage, until = self.stages.get(error.name), "until it joins again"
-        self.leave(error.name)
-        if stage is not None and stage.name in self._settings.own_names:
-            again, until = replace(stage, is_lost=False), f"for {RETRY_S:g} s"
-            asyncio.get_running_loop().call_later(RETRY_S, self.join, again)
-        self._on_change(error.name, "lost", f"{error}; it is not used {until}")
-
-    async def _follow(self) -> None:
-        if not self.has_begun.is_set() and self.stages.keys() < set(self._settings.own_names):
-            return
-        stages, machines = dict(self.stages), []
-        for stage in stages.values():  # one at a time: they may share cores and links
-            machines.append(self._measured.get(stage.name) or await self._measure(stage))
+    async def follow(self) -> None:
+        self._stop_routing_to_lost()
+        stages = self.usable_agents()
+        # They are measured one at a time, because they may share cores and links.
+        machines = [await self._measure(stage) for stage in stages.values()]
         plans = await self._plan([self._share_memory(each) for each in machines])
         for plan in plans:
             await self._start(plan, [stages[name] for name in plan.machines])
         await self._finish(lambda plan: plan not in plans)
-        self.has_begun.set()
 
-    async def _measure(self, stage: RemoteStage) -> MeasuredMachine:
-        device, free_bytes, layers_s = await stage.measure_layers(self._settings.outline)
-        machine = MeasuredMachine(stage.name, free_bytes, layers_s, *await stage.measure_link())
-        self._measured[stage.name] = machine
-        if stage.name in self._settings.own_names:
-            self._own_devices[stage.name] = device
+    async def _call(self, name: str, request: Frames, *_: object) -> Frames:
+        try:
+            return await self._running[name][1].call(request)
+        except CallLost:
+            self._stop_routing_to_lost()
+            raise
+
+    def _stop_routing_to_lost(self) -> None:
+        for plan, pipeline in self._running.values():
+            if pipeline.lost:
+                self.pool.leave(plan.name)
+
+    async def _measure(self, stage: RemoteAgent) -> MeasuredMachine:
+        known = self._measured.get(stage.name)
+        if known and (known[0] is stage or stage.is_local):  # It restarts with the same speed.
+            return known[1]
+        outline = self._settings.outline
+        order = write_order(outline.model.signature, [layer.name for layer in outline.chain[1:]])
+        found = (await stage.call("predict.measure", order)).values
+        link = await stage.measure_link()
+        machine = MeasuredMachine(stage.name, found["free_bytes"], tuple(found["layers_s"]), *link)
+        self._measured[stage.name] = stage, machine
+        if stage.is_local:
+            self._own_devices[stage.name] = found["device"]
         else:
-            self._on_change(stage.name, "joined", machine.describe())
+            self.on_change(stage.name, "joined", machine.describe())
         return machine
 
     def _share_memory(self, machine: MeasuredMachine) -> MeasuredMachine:
@@ -149,7 +128,7 @@ class PipelineKeeper:
                 _LOGGER.warning("%s. Serving starts when another machine joins.", problem)
             return []
 
-    async def _start(self, plan: PipelinePlan, stages: list[RemoteStage]) -> None:
+    async def _start(self, plan: PipelinePlan, stages: list[RemoteAgent]) -> None:
         """Start a plan's pipeline with the newest weights, unless it already has them."""
         outline, weights = self._settings.outline, self._weights
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
@@ -159,7 +138,7 @@ class PipelineKeeper:
             [n for each in layers for n in outline.weight_names[each]] for layers in plan.stages
         ]
         try:
-            await _together(map(RemoteStage.store, stages, map(weights.parts, names)))
+            await together(map(store_weights, stages, map(weights.parts, names)))
         except StageFailed as error:
             if not versions:
                 raise
@@ -171,7 +150,9 @@ class PipelineKeeper:
             return
         await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
         cuts = [layers[0] for layers in plan.stages[1:]]
-        await _together(stage.load(outline, cuts, index) for index, stage in enumerate(stages))
+        await together(
+            load_stage(stage, outline, cuts, index) for index, stage in enumerate(stages)
+        )
         model = await with_batching(replace(outline.model, version=weights.version), stages)
         on_hang = partial(self.pool.set_hung, plan.name)
         pipeline = Pipeline(model, stages, self._settings.limits, on_hang)
@@ -181,7 +162,7 @@ class PipelineKeeper:
         self.pool.max_wait_s = RESTART_S
         self.pool.join(plan.name)
         if not versions:
-            self._on_change(plan.name, "ready", plan.describe())
+            self.on_change(plan.name, "ready", plan.describe())
 
     async def _finish(self, is_over: Callable[[PipelinePlan], bool]) -> None:
         for plan, pipeline in list(self._running.values()):
@@ -191,76 +172,44 @@ class PipelineKeeper:
                 del self._running[plan.name]
 
 
-async def _together(calls: Iterable[Awaitable[None]]) -> None:
-    """Wait for all calls even if one fails, so that none is pending when the next plan starts."""
-    for result in await asyncio.gather(*calls, return_exceptions=True):
-        if result is not None:
-            raise result
+async def store_weights(stage: RemoteAgent, parts: Iterator[dict[str, Tensor]]) -> None:
+    """Send new weights, while the stage keeps serving with its current ones."""
+    await stage.call("predict.clear")
+    for part in parts:
+        await stage.call("predict.store", Message(tensors=part))
+
+
+async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], index: int) -> None:
+    """Make an agent stage number `index`, with the weights that were sent."""
+    await stage.call("predict.load", write_order(outline.model.signature, cuts, index))
 
 
 @dataclass(frozen=True)
 class StageService:
     """Opens a pool of pipelines. See `ReplicaService` for `on_first` and `on_change`."""
 
-    command: Sequence[str]  # gets the process's name, and runs a `StageWorker`
+    agents: PoolSettings
     settings: StageSettings
     newer: NewerModels[MappedWeights]
     on_first: Callable[[str, str], object]
-    on_change: Callable[[str, str, str], object]
-    invitation: Invitation | None = None
+    on_change: OnChange
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[ReplicaPool]:
         """Yield a pool that is ready or waits for machines, or raise `JobError` if it fails."""
-        keys, weights = CoordinatorKeys.make(), self.newer.open_newest()
-        keeper = PipelineKeeper(self.settings, weights, self.on_change)
-        soon = asyncio.get_running_loop().call_soon_threadsafe
-        model, own_names = self.settings.outline.model.name, self.settings.own_names
-        keeping = asyncio.create_task(keeper.keep())
+        weights, soon = self.newer.open_newest(), asyncio.get_running_loop().call_soon_threadsafe
+        invitations: list[Any] = []  # shown only once the server has started
+        agents = replace(self.agents, on_listen=lambda *given: invitations.append(given))
+        async with open_pool(agents, self._report_loss) as pool:
+            keeper = PipelineKeeper(pool, self.settings, weights, self.on_change)
+            async with keeper.running() as keeping:
+                self.on_first(self.settings.outline.model.name, weights.version)
+                for endpoint, key in invitations:
+                    self.agents.on_listen(endpoint, key)
+                keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs
+                with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
+                    yield keeper.pool
 
-        def on_gone(name: str) -> None:
-            keeper.leave(name)
-            if name not in own_names and not keeping.cancelling():
-                self.on_change(name, "lost", "its connection has closed")
-
-        server: CallServer = CallServer(
-            Admission(frozenset([keys.join_key.agent_public])),
-            lambda name, _: keeper.join(RemoteStage(name, server.call)),
-            on_gone,
-        )
-        async with AsyncExitStack() as admitting, AsyncExitStack() as stack:
-            # Runs while the port can still forward the goodbye.
-            stack.push_async_callback(server.close)
-            processes = self._processes(server, keys, keeper)
-            running = await stack.enter_async_context(processes.running())
-            stack.callback(keeping.cancel)
-            await _until(keeper.has_begun, keeping, running)
-            self.on_first(model, weights.version)
-            if self.invitation is not None:
-                admission = self.invitation.open(
-                    keys, model, server.address, lambda name: name in {*own_names, *keeper.stages}
-                )
-                admitting.push_async_callback(asyncio.to_thread, admission.close)
-            keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs errors
-            with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
-                yield keeper.pool
-
-    def _processes(
-        self, server: CallServer, keys: CoordinatorKeys, keeper: PipelineKeeper
-    ) -> ReplicaProcesses:
-        def on_exit(name: str, what: str) -> None:
-            server.forget(name)
-            self.on_change(name, "lost", what)
-
-        secret = parent_line(server.address, keys.join_key)
-        commands = {name: [*self.command, name] for name in self.settings.own_names}
-        return ReplicaProcesses(share_machine(commands, secret), on_exit, keeper.has_begun.is_set)
-
-
-async def _until(event: asyncio.Event, *failing: asyncio.Future[Any]) -> None:
-    """Wait for an event, but raise at once if one of the futures fails first."""
-    waiting = asyncio.create_task(event.wait())
-    done, _ = await asyncio.wait([waiting, *failing], return_when=asyncio.FIRST_COMPLETED)
-    waiting.cancel()
-    for each in done:
-        each.result()
+    def _report_loss(self, name: str, state: str, reason: str) -> None:
+        if state == "lost":  # The keeper reports a new machine together with its measurements.
+            self.on_change(name, state, reason)

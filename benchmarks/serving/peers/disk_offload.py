@@ -1,0 +1,53 @@
+"""Generate with Accelerate's disk offload, for each JSON line of a prompt and a length.
+
+The weights keep the precision of their files, so that the fewest bytes are read for each token.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+
+import psutil
+import torch
+import transformers
+
+WORKING_BYTES = 300_000_000  # for activations, the KV cache and the pages of the file being read
+
+
+class Clock(transformers.generation.BaseStreamer):
+    """Records the time of the prompt and of each token."""
+
+    def __init__(self) -> None:
+        self.times_s: list[float] = []
+
+    def put(self, value: torch.Tensor) -> None:
+        self.times_s.append(time.perf_counter())
+
+    def end(self) -> None:
+        pass
+
+
+def main(folder: str, limit_bytes: str, offload_folder: str) -> None:
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    weight_bytes = int(limit_bytes) - psutil.Process().memory_info().rss - WORKING_BYTES
+    model = load(
+        folder, device_map="auto", max_memory={"cpu": weight_bytes}, offload_folder=offload_folder
+    )
+    print(json.dumps("disk" in getattr(model, "hf_device_map", {}).values()), flush=True)
+    for prompt, num_tokens in map(json.loads, sys.stdin):
+        tokens, clock = torch.tensor([prompt]), Clock()
+        model.generate(
+            tokens,
+            attention_mask=torch.ones_like(tokens),
+            do_sample=False,
+            max_new_tokens=num_tokens,
+            eos_token_id=None,
+            streamer=clock,
+        )
+        print(json.dumps(clock.times_s), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,213 @@
+"""The generation engine for a split model, which keeps several batches in flight.
+
+Only this engine knows the tokens of each response. When a pipeline is lost, its responses continue
+on the next one, which reads each prompt together with the text that has been generated so far.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from coterie.serving.batching import Unavailable
+from coterie.serving.generation.base_engine import BaseEngine, StepOutputs, as_failure
+from coterie.serving.generation.engine_thread import STOPPED
+from coterie.serving.generation.request import GenerationError, Limits
+from coterie.serving.generation.sampling import Sampled
+from coterie.serving.generation.scheduler import Batch, Scheduler, Sequence
+from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
+from coterie.serving.stages.generation_wire import write_sampling
+
+POLL_S = 0.02  # A step returns after this time, so that its caller can add and cancel requests.
+MAX_LOSSES = 4  # without a new token, because the request itself may be what ends the agents
+TOO_MANY_LOSSES = (
+    f"Agents stopped {MAX_LOSSES} times while they were computing this request. Try a shorter "
+    "prompt, or give the agents more memory."
+)
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+class _Replica:
+    """A pipeline, and the scheduler that knows the state of its caches."""
+
+    def __init__(self, pipeline: GenerationPipeline, max_running: int) -> None:
+        self.pipeline = pipeline
+        self.scheduler = Scheduler(
+            pipeline.cache_tokens,
+            max_running,
+            pipeline.batch_tokens,
+            splits_prompts=pipeline.splits_prompts,
+        )
+        self.num_sent = self.num_in_flight = 0
+
+    @property
+    def sequences(self) -> list[Sequence]:
+        return [*self.scheduler.running, *self.scheduler.waiting]
+
+    def cost(self, sequence: Sequence) -> float:
+        """Return the load with another sequence, discounted if its prompt is partly cached."""
+        cached = self.scheduler.longest_prefix(sequence)[1] / len(sequence.tokens)
+        return (len(self.sequences) + 1 - cached / 2) / self.pipeline.share
+
+    def next_batch(self) -> Batch | None:
+        """Return a batch if a stage is free. The sequences are spread so that all stages work."""
+        num_stages = len(self.pipeline.agents)
+        if self.num_in_flight >= num_stages:
+            return None
+        batch = self.scheduler.schedule(num_stages)
+        self.scheduler.advance(batch)
+        return batch if batch.chunks else None
+
+
+class StagedEngine(BaseEngine):
+    """Generates on pipelines of agents.
+
+    Another thread may assign its public attributes at any time.
+    """
+
+    def __init__(
+        self, tokenizer: Any, end_tokens: Collection[int], limits: Limits, max_running: int
+    ) -> None:
+        super().__init__(tokenizer, end_tokens, max_running)
+        self.limits = limits
+        self.pipelines: tuple[GenerationPipeline, ...] = ()
+        self.is_draining = False  # New requests wait while the others finish.
+        self.failure: Exception | None = None  # why there will be no more pipelines
+        self.is_ending: Callable[[], bool] = lambda: False  # If so, nothing waits for agents.
+        self._begun: set[int] = set()
+        self._replicas: dict[GenerationPipeline, _Replica] = {}
+        self._placed: dict[int, _Replica] = {}  # by request id
+        self._num_losses: Counter[int] = Counter()
+        self._too_long: set[int] = set()  # the requests that have been reported as waiting
+        self._done: SimpleQueue[tuple[_Replica, Batch, Future[Results]]] = SimpleQueue()
+
+    @property
+    def has_begun_responses(self) -> bool:
+        """Whether any open request has been given to a pipeline."""
+        return bool(self._begun)
+
+    def step(self) -> StepOutputs:
+        """Fill the pipelines, and return the outputs of the next batch if it arrives soon."""
+        if self.failure is not None:
+            return [self._fail(key, self.failure) for key in list(self._responses)]
+        outputs = self._follow_pipelines()
+        if self.is_ending():
+            for key in self._responses.keys() - self._placed.keys():
+                self.cancel(key)
+                outputs.append((key, Unavailable(STOPPED)))
+        self._send_batches()
+        try:
+            replica, batch, future = self._done.get(timeout=POLL_S)
+        except Empty:
+            return outputs
+        replica.num_in_flight -= 1
+        if self._replicas.get(replica.pipeline) is not replica or not replica.pipeline.is_usable:
+            return outputs
+        try:
+            results = future.result()
+        except Exception as error:  # The caches may be half written.
+            failed = [self._fail(each.id, error) for each in list(replica.scheduler.running)]
+            self._drop(replica)
+            return [*outputs, *failed]
+        return outputs + self._accept(batch, results)
+
+    def reset(self) -> None:
+        """Drop all requests and caches."""
+        self._responses, self._replicas, self._placed, self._begun = {}, {}, {}, set()
+        self._num_losses.clear()
+
+    def _enqueue(self, sequence: Sequence) -> None:
+        """Give a sequence to the best replica. Without one, the next step tries again."""
+        if (self.is_draining and sequence.id not in self._begun) or not self._replicas:
+            return
+        num_tokens = len(sequence.tokens)
+        if able := [r for r in self._replicas.values() if num_tokens <= r.pipeline.cache_tokens]:
+            self._begun.add(sequence.id)
+            sequence.num_computed = sequence.capacity = 0
+            self._placed[sequence.id] = min(able, key=lambda each: each.cost(sequence))
+            self._placed[sequence.id].scheduler.add(sequence)
+        elif sequence.id not in self._too_long:
+            self._too_long.add(sequence.id)
+            _LOGGER.warning(
+                "A response has reached %d tokens, but the remaining agents can cache only %d. It "
+                "continues when an agent returns or joins.",
+                *(num_tokens, max(each.cache_tokens for each in self._replicas)),
+            )
+
+    def _remove(self, sequence: Sequence) -> None:
+        self._num_losses.pop(sequence.id, None)
+        self._begun.discard(sequence.id)
+        self._too_long.discard(sequence.id)
+        if (replica := self._placed.pop(sequence.id, None)) is not None:
+            replica.scheduler.remove(sequence)
+
+    def _follow_pipelines(self) -> StepOutputs:
+        """Move the sequences of lost pipelines to the present ones."""
+        usable = [each for each in self.pipelines if each.is_usable]
+        for replica in [r for r in self._replicas.values() if r.pipeline not in usable]:
+            if replica.pipeline.is_broken:
+                self._num_losses.update(each.id for each in replica.scheduler.running)
+            self._drop(replica)
+        for pipeline in usable:
+            if pipeline not in self._replicas:
+                self._replicas[pipeline] = _Replica(pipeline, self.max_running)
+        hopeless = [key for key, num in self._num_losses.items() if num >= MAX_LOSSES]
+        outputs: StepOutputs = [
+            self._fail(key, GenerationError(TOO_MANY_LOSSES)) for key in hopeless
+        ]
+        for key, response in self._responses.items():
+            if key not in self._placed:
+                self._enqueue(response.sequence)
+        return outputs
+
+    def _drop(self, replica: _Replica) -> None:
+        del self._replicas[replica.pipeline]
+        for sequence in replica.sequences:
+            del self._placed[sequence.id]
+
+    def _send_batches(self) -> None:
+        for replica in self._replicas.values():
+            while (batch := replica.next_batch()) is not None:
+                self._send(replica, batch)
+
+    def _send(self, replica: _Replica, batch: Batch) -> None:
+        ready = [self._responses[chunk.id] for chunk in batch.chunks if chunk.needs_logits]
+        samplings = [write_sampling(each.request, each.sequence.tokens) for each in ready]
+        future = replica.pipeline.submit(Pass(replica.num_sent, batch, samplings))
+        future.add_done_callback(lambda done: self._done.put((replica, batch, done)))
+        replica.num_sent += 1
+        replica.num_in_flight += 1
+
+    def _accept(self, batch: Batch, results: Results) -> StepOutputs:
+        outputs: StepOutputs = []
+        ready = [chunk for chunk in batch.chunks if chunk.needs_logits]
+        for chunk, result in zip(ready, results, strict=True):
+            response = self._responses.get(chunk.id)
+            # A sequence that was preempted in flight can be sampled twice at one position.
+            if response is None or len(response.sequence.tokens) != chunk.start + len(chunk.tokens):
+                continue
+            self._num_losses.pop(chunk.id, None)
+            try:
+                if not isinstance(result, Sampled):
+                    raise result
+                outputs.append((chunk.id, self._extend(response, result)))
+            except Exception as error:  # One response must not end the others.
+                outputs.append(self._fail(chunk.id, error))
+            self._withdraw_if_too_long(response.sequence)
+        return outputs
+
+    def _withdraw_if_too_long(self, sequence: Sequence) -> None:
+        """Pause a response that was admitted before a loss made the caches smaller."""
+        replica = self._placed.get(sequence.id)
+        if replica is not None and len(sequence.tokens) > replica.pipeline.cache_tokens:
+            del self._placed[sequence.id]
+            replica.scheduler.remove(sequence, keeps_cache=False)
+
+    def _fail(self, request_id: int, cause: Exception) -> tuple[int, GenerationError]:
+        self.cancel(request_id)
+        return request_id, as_failure(cause)

@@ -1,0 +1,136 @@
+"""Passes batches of tokens through the agents that together hold one language model."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from coterie.serving.generation.request import GenerationError
+from coterie.serving.generation.sampling import Sampled
+from coterie.serving.generation.scheduler import Batch, Chunk, Release
+from coterie.serving.stages.generation_wire import Json, read_sampled, write_batch
+from coterie.stages.pool import RemoteAgent
+from coterie.stages.wire import Message
+from coterie.transport.data.calls import CallLost
+
+URGENT = -1  # The first stage would be idle while an embedding waits behind whole batches.
+
+Results = list[Sampled | GenerationError]  # one for each chunk that needs logits
+
+
+class Pass(NamedTuple):
+    """A batch on its way through a pipeline."""
+
+    number: int  # counts from 0, which makes the stages drop their caches
+    batch: Batch
+    samplings: list[Json]
+
+
+@dataclass
+class LocalCores:
+    """Divides this machine's cores among the local agents that are computing.
+
+    A single response keeps only one stage busy at a time, which can then use all cores.
+    """
+
+    num_cores: int
+    busy: list[str] = field(default_factory=list)  # an agent's name for each open call
+
+    @property
+    def num_threads(self) -> int:
+        return max(1, self.num_cores // len(set(self.busy)))
+
+
+@dataclass(eq=False)
+class GenerationPipeline:
+    """Agents that have loaded their shards. It is created in the event loop that calls them."""
+
+    agents: Sequence[RemoteAgent]
+    cores: LocalCores
+    cache_tokens: int
+    batch_tokens: int
+    splits_prompts: bool
+    share: float = 1.0  # of the requests, among all pipelines
+    is_closed: bool = False  # set before any of its agents loads another shard
+
+    def __post_init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._entrance = asyncio.Lock()  # No batch may overtake one that awaits its embeddings.
+        # The last stage returns the embedding of each token that it samples, which saves a call.
+        self._embedded: dict[int, tuple[Chunk, Tensor]] = {}
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether one of its agents has been lost."""
+        return any(agent.is_lost for agent in self.agents)
+
+    @property
+    def is_usable(self) -> bool:
+        return not (self.is_closed or self.is_broken)
+
+    def submit(self, work: Pass) -> Future[Results]:
+        """Start a pass from any thread. It can fail with `CallLost` or `StageFailed`."""
+        return asyncio.run_coroutine_threadsafe(self._run(work), self._loop)
+
+    async def _run(self, work: Pass) -> Results:
+        async with self._entrance:
+            tensors = {"hidden": await self._embed(work.batch)}
+        values = {"number": work.number, **write_batch(work.batch)}
+        for agent in self.agents[:-1]:
+            tensors = (await self._forward(agent, values, tensors)).tensors
+        response = await self._forward(
+            self.agents[-1], {**values, "samplings": work.samplings}, tensors
+        )
+        results = [read_sampled(each) for each in response.values["sampled"]]
+        self._keep_embeddings(work, results, response)
+        return results
+
+    async def _embed(self, batch: Batch) -> Tensor:
+        """Return the first stage's input, of the shape (1, tokens, hidden size)."""
+        known = (self._embedded.pop(chunk.id, None) for chunk in batch.chunks)
+        rows = dict(each for each in known if each is not None)
+        if missing := [chunk for chunk in batch.chunks if chunk not in rows]:
+            values = {"chunks": [[chunk.start, chunk.tokens] for chunk in missing]}
+            response = await self._call(self.agents[-1], "embed", Message(values), URGENT)
+            sizes = [len(chunk.tokens) for chunk in missing]
+            rows.update(
+                zip(missing, torch.split(response.tensors["hidden"], sizes, 1), strict=True)
+            )
+        return torch.cat([rows[chunk] for chunk in batch.chunks], 1)
+
+    def _keep_embeddings(self, work: Pass, results: Results, response: Message) -> None:
+        if work.number == 0:
+            self._embedded.clear()
+        for change in work.batch.changes:
+            if isinstance(change, Release):
+                self._embedded.pop(change.id, None)
+        ready = [chunk for chunk in work.batch.chunks if chunk.needs_logits]
+        for row, (chunk, result) in enumerate(zip(ready, results, strict=True)):
+            if isinstance(result, Sampled):
+                following = Chunk(chunk.id, chunk.start + len(chunk.tokens), (result.token,), True)
+                self._embedded[chunk.id] = following, response.tensors["hidden"][:, row : row + 1]
+
+    async def _forward(
+        self, agent: RemoteAgent, values: Json, tensors: dict[str, Tensor]
+    ) -> Message:
+        if not agent.is_local:
+            return await self._call(agent, "forward", Message(values, tensors))
+        self.cores.busy.append(agent.name)
+        try:
+            request = Message({**values, "num_threads": self.cores.num_threads}, tensors)
+            return await self._call(agent, "forward", request)
+        finally:
+            self.cores.busy.remove(agent.name)
+
+    async def _call(
+        self, agent: RemoteAgent, name: str, request: Message, priority: int = 0
+    ) -> Message:
+        if not self.is_usable:
+            raise CallLost(agent.name, was_sent=False)
+        return await agent.call(f"generate.{name}", request, priority=priority)

@@ -1,0 +1,151 @@
+"""Opens a language model whose weights are on agents, for `coterie serve` and `coterie chat`."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from numpy.typing import NDArray
+
+from coterie.errors import JobError
+from coterie.runs.signature import Signature
+from coterie.serving.generation.base_engine import end_tokens, model_context_tokens
+from coterie.serving.generation.load import find_tokenizer
+from coterie.serving.generation.request import Limits
+from coterie.serving.language_model import LanguageModel
+from coterie.serving.load import TrainedModel
+from coterie.serving.model import Arrays
+from coterie.serving.open import merged_use
+from coterie.serving.replacing import NewerModels
+from coterie.serving.source import Source
+from coterie.serving.stages.generation_engine import StagedEngine
+from coterie.serving.stages.generation_keeper import GenerationKeeper, SplitSettings
+from coterie.serving.stages.generation_weights import GenerationWeights, base_source
+from coterie.shards.check import check_architecture
+from coterie.shards.skeleton import empty_model
+from coterie.shards.weights import ModelSource
+from coterie.stages.pool import AgentPool
+from coterie.transport.control.port_forwarder import cancel_all
+
+USE_KEYS = frozenset({"chat_template", "columns", "max_tokens", "tokenizer"})
+
+OpenPool = Callable[[], AbstractAsyncContextManager[AgentPool]]
+
+
+@dataclass(frozen=True)
+class SplitLanguageModel(LanguageModel):
+    """A language model whose module has no weights, so that only its engine can compute."""
+
+    def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
+        if (requests := self.text_requests(inputs)) is None:
+            raise JobError(
+                "A split model does not return logits, and does not support generation settings "
+                "such as beam search. Send the request to /v1/completions instead."
+            )
+        return self.text_outputs(self.generate(requests))
+
+
+class GenerationService:
+    """A split model, and the thread whose event loop talks to its agents.
+
+    Raises:
+        JobError: If the source cannot be split.
+    """
+
+    def __init__(self, source: Source, step: str, use: Mapping[str, Any], max_running: int) -> None:
+        base = base_source(source)
+        check_architecture(base, generates=True)
+        self._newer = NewerModels(
+            partial(source.newest_version, step),
+            partial(GenerationWeights.open, source, base, step),
+        )
+        self._weights = self._newer.open_newest()
+        trained = TrainedModel(_outline(base), self._weights.version, source, Signature())
+        self.model, self.engine = _describe(trained, use, max_running)
+
+    @contextmanager
+    def running(
+        self, open_pool: OpenPool, settings: SplitSettings, follows_run: bool = False
+    ) -> Iterator[GenerationKeeper]:
+        """Start the agents, and yield once the model can generate or waits for other machines."""
+        started: Future[GenerationKeeper] = Future()
+        loop = asyncio.new_event_loop()
+        task = loop.create_task(self._keep(open_pool, settings, started))
+        thread = threading.Thread(target=loop.run_until_complete, args=(task,), daemon=True)
+        thread.start()
+        try:
+            keeper = started.result()
+            soon = loop.call_soon_threadsafe
+            following = self._newer.replacing(self._weights, lambda new: soon(keeper.use, new))
+            with following if follows_run else nullcontext():
+                yield keeper
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
+            thread.join()
+            loop.close()
+        if self.engine.failure is not None:
+            raise self.engine.failure
+
+    async def _keep(
+        self, open_pool: OpenPool, settings: SplitSettings, started: Future[GenerationKeeper]
+    ) -> None:
+        try:
+            async with open_pool() as pool:
+                keeper = GenerationKeeper(pool, self.engine, self._weights, settings)
+                async with keeper.running() as keeping:
+                    started.set_result(keeper)
+                    await keeping
+        except asyncio.CancelledError:
+            self.engine.pipelines = ()
+        except Exception as error:
+            self.engine.failure = error
+            if started.done():
+                started.result().on_state()
+            else:
+                started.set_exception(error)
+        await cancel_all(*asyncio.all_tasks() - {asyncio.current_task()})
+
+
+def _outline(base: ModelSource) -> Any:
+    """Return the model on the meta device, with its generation config."""
+    import transformers
+
+    module = empty_model(base)
+    with suppress(OSError):  # Without this file, the model's configuration has the settings.
+        module.generation_config = transformers.GenerationConfig.from_pretrained(
+            base.name, revision=base.commit or "main"
+        )
+    return module
+
+
+def _describe(
+    trained: TrainedModel, changes: Mapping[str, Any], max_running: int
+) -> tuple[SplitLanguageModel, StagedEngine]:
+    use = merged_use(trained.source.spec, changes)
+    if others := changes.keys() - USE_KEYS:
+        raise JobError(f"A split model does not support `{min(others)}`. Remove it from --use.")
+    module: Any = trained.module
+    tokenizer, config = find_tokenizer(trained, use.tokenizer), module.config.get_text_config()
+    limits = Limits(model_context_tokens(config), config.vocab_size)
+    engine = StagedEngine(
+        tokenizer, end_tokens(module.generation_config, tokenizer), limits, max_running
+    )
+    model = SplitLanguageModel(
+        trained.source.name,
+        trained.version,
+        module,
+        tokenizer,
+        max_tokens=use.max_tokens,
+        columns=tuple(use.columns or ()),
+        applies_template=bool(tokenizer.chat_template)
+        if use.chat_template is None
+        else use.chat_template,
+        _engine=[engine],
+    )
+    return model, engine

@@ -1,0 +1,126 @@
+"""Finds the weights of a language model without loading them, and gives agents their shards."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+from coterie.config.language_model import LanguageModelSpec, LoraSpec
+from coterie.data.pretrained import load_config
+from coterie.errors import CheckpointError, JobError
+from coterie.model_split import Generation, ModelSize, PlannedStage
+from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
+from coterie.serving.sentence_embeddings import MODULES_FILE
+from coterie.serving.source import Source
+from coterie.shards.causal_lm import stored_names
+from coterie.shards.size import model_size
+from coterie.shards.weights import ModelSource, open_weights
+from coterie.shards.weights_files import TensorFiles
+from coterie.stages.pool import RemoteAgent
+from coterie.stages.weights import provide_weights
+from coterie.stages.wire import Message
+
+
+def is_causal_source(source: Source) -> bool:
+    """Check whether a source is a run of `coterie finetune` or a whole causal language model."""
+    if isinstance(source.spec, LanguageModelSpec):
+        return True
+    if not source.is_huggingface or source.is_adapter or (source.path / MODULES_FILE).is_file():
+        return False
+    config = load_config(str(source.path), None, False)
+    names = [] if config.is_encoder_decoder else config.architectures or []
+    return any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in names)
+
+
+def fits_one_process(source: Source, memory_bytes: int) -> bool:
+    """Check whether a replica can load the whole model. A model that cannot be split has to."""
+    try:
+        size = model_size(base_source(source), None)
+    except JobError:
+        return True
+    if source.is_huggingface:  # It is loaded in the precision of its files.
+        return PROCESS_BYTES + size.params * size.stored_bits / 8 <= memory_bytes
+    return fits_whole(size, Generation(context_tokens=0), memory_bytes)
+
+
+def base_source(source: Source) -> ModelSource:
+    """Describe the pretrained model of a source, or raise `JobError` if it cannot be split."""
+    if isinstance(source.spec, LanguageModelSpec):
+        return ModelSource.of(source.spec, source.find_root((), [source.spec.model]))
+    if source.is_adapter:
+        raise JobError(
+            f"The adapter folder {source.path} cannot be split. Use the run that trained it, or "
+            f"merge it first with: coterie export {source.path} --to huggingface --merge"
+        )
+    if not is_causal_source(source):
+        raise JobError(
+            f"--agents, --memory and --bits need a causal language model, which {source.name} is "
+            "not. Use --replicas or --stages instead."
+        )
+    return ModelSource.named(source.path.resolve())
+
+
+@dataclass(frozen=True, eq=False)
+class GenerationWeights:
+    """One version of a language model. Its files stay readable after a run replaces them."""
+
+    version: str
+    model: ModelSource
+    stored: TensorFiles
+    lora: LoraSpec | None = None
+    adapter: TensorFiles | None = None
+
+    @classmethod
+    def open(cls, source: Source, base: ModelSource, step: str) -> GenerationWeights:
+        """Find the weights of a run's step, or the present ones of a folder."""
+        if not isinstance(source.spec, LanguageModelSpec):
+            model = base_source(source)
+            if model.config != base.config:
+                raise JobError(f"The configuration in {source.path} has changed. Start again.")
+            return cls(source.newest_version(), model, open_weights(model))
+        trained = source.weights(step)
+        if (lora := source.spec.lora) is None:
+            model = base.with_weights(trained.paths)
+            return cls(trained.version, model, open_weights(model))
+        weights = cls(
+            trained.version, base, open_weights(base), lora, TensorFiles.open(trained.paths)
+        )
+        weights._check_adapter(source.path)
+        return weights
+
+    def _check_adapter(self, run: Path) -> None:
+        """Refuse an adapter with other layers than the job names, since no agent sees all."""
+        assert self.adapter is not None
+        expected = sum(part.adapter_params for part in self.size.parts(self.size.whole))
+        if sum(math.prod(each.shape) for each in self.adapter.index.values()) != expected:
+            raise CheckpointError(
+                "The trained adapter does not fit the model. Restore `task.model` and `task.lora` "
+                f"in {run / 'job.yaml'} to the values with which the run was trained."
+            )
+
+    @cached_property
+    def size(self) -> ModelSize:
+        """The model's size, with the precision of its files and not that of its configuration."""
+        largest = max(self.stored.index.values(), key=lambda each: each.num_bytes)
+        return replace(model_size(self.model, self.lora), stored_bits=8 * largest.dtype.itemsize)
+
+    async def load(self, agent: RemoteAgent, stage: PlannedStage) -> bool:
+        """Make an agent hold a shard, and return whether it can read prompts in chunks."""
+        names = stored_names(self.model, stage.shard, list(self.stored.index))
+        await provide_weights(agent, self.model, names)
+        values = {"source": self.model.to_json(), "shard": asdict(stage.shard), "bits": stage.bits}
+        lora = self.lora and self.lora.model_dump(mode="json")
+        loaded = await agent.call("generate.load", Message({**values, "lora": lora}))
+        if self.adapter is not None:
+            for group in loaded.values["adapter_names"]:
+                request = await asyncio.to_thread(_read, self.adapter, group)
+                await agent.call("generate.set_adapter", request)
+        return bool((await agent.call("generate.start")).values["splits_prompts"])
+
+
+def _read(tensors: TensorFiles, names: list[str]) -> Message:
+    """Read those of the named tensors that exist. The agent refuses to start without the others."""
+    return Message(tensors={name: tensors.read(name) for name in names if name in tensors.index})
