@@ -1,0 +1,1 @@
+"""Adapters that connect unchanged scripts of training frameworks to `me.prepare`."""
