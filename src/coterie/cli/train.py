@@ -97,6 +97,14 @@ class LearnOptions:
             "`diloco(32)`, or a chain of transforms."
         ),
     ] = None
+    exact: Annotated[
+        bool,
+        typer.Option(
+            "--exact",
+            help="Allow only strategies that equal training on one machine, without local steps "
+            "or compression.",
+        ),
+    ] = False
     name: Annotated[str | None, typer.Option(help="The name of the run.")] = None
     seed: Annotated[
         int | None,
@@ -113,12 +121,31 @@ class LearnOptions:
             values["speeds"] = _parse_speeds(self.speeds)
             if self.agents is None:
                 values["agents"] = len(values["speeds"])
-        order = ("epochs", "speeds", "agents", "strategy", "name", "seed")
+        values["exact"] = self.exact or None
+        order = ("epochs", "speeds", "agents", "strategy", "exact", "name", "seed")
         return [
             f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
             for name in order
             if values[name] is not None
         ]
+
+
+@dataclass(frozen=True)
+class ScriptOptions(LearnOptions):
+    """The options of the commands that can run a script."""
+
+    ranks: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Train a DDP script with the global batch size that N ranks of `torchrun` would "
+            "have. Defaults to the number of agents at the start.",
+        ),
+    ] = None
+
+    def overrides(self) -> list[str]:
+        return [*super().overrides(), *([f"ranks={self.ranks}"] if self.ranks else [])]
 
 
 def _parse_speeds(text: str) -> list[float]:
@@ -284,7 +311,7 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
 
 
 @dataclass(frozen=True)
-class ScriptRunOptions(LearnOptions):
+class ScriptRunOptions(ScriptOptions):
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
     alone: Annotated[
@@ -311,7 +338,7 @@ def run(
         list[str],
         typer.Argument(
             metavar="SCRIPT.py [ARGS]",
-            help="A script that calls `coterie.join()`, followed by its own arguments.",
+            help="A training script, followed by its own arguments.",
             callback=reject_option,
         ),
     ],
@@ -361,7 +388,7 @@ class UpCommand(TyperCommand):
 
 
 @dataclass(frozen=True)
-class OpenRunOptions(RestartOptions, LearnOptions):
+class OpenRunOptions(RestartOptions, ScriptOptions):
     wait: Annotated[
         int,
         typer.Option(

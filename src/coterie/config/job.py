@@ -249,6 +249,10 @@ class Job(JobSection):
     script: Script | None = None
     """A script with its own training loop, in place of `task` and `optimizer`. `coterie run` fills
     in this section."""
+    ranks: Annotated[int, Field(strict=True, gt=0)] | None = None
+    """The number of ranks that a `DistributedDataParallel` script is meant for. The global batch
+    size is the script's batch size times this number. It defaults to the number of agents at the
+    start, and a resumed run keeps it."""
     batch: Annotated[int, Field(strict=True, gt=0)]
     """The number of samples in one step, summed over all agents. In a federation, it is the batch
     size of each guest."""
@@ -258,6 +262,9 @@ class Job(JobSection):
     """How agents synchronise: `auto`, a recipe such as `diloco(32)`, or a chain such as
     `chain(Every(8), Reduce(), Outer(1.0))`. In a federation, it sets the compression of uploads,
     such as `all-reduce-int8`."""
+    exact: Flag = False
+    """Whether to allow only strategies that equal training on one machine. `auto` then chooses
+    neither local steps nor compression."""
     deterministic: Flag = False
     """Whether the job must give bitwise the same result every time. Agents then need a strategy
     other than `auto`."""
@@ -336,6 +343,11 @@ class Job(JobSection):
         if strategy.strip():
             return strategy
         raise JobError("The strategy is empty. Use `auto`, a recipe or a chain of transforms.")
+
+    @property
+    def num_ranks(self) -> int:
+        """The value of `ranks`, or else the number of agents that the run starts with."""
+        return self.ranks or self.agents.num_requested or 1
 
     @property
     def given_keys(self) -> Path | None:

@@ -60,6 +60,7 @@ def launch(
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = pin_ranks(job, checkpoint_folder)
     setups = setups and with_space_versions(setups, job)
     with (
         open_run_folder(job, runs, resume) as run_folder,
@@ -186,6 +187,15 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
     return job.model_copy(update={"task": pinned(job.task, job.root, resumed)})
+
+
+def pin_ranks(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Fix a script's `ranks`, so that its global batch size stays the same with other agents."""
+    if job.script is None:
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    ranks = job.ranks or meta.get("job", {}).get("ranks") or job.num_ranks
+    return job.model_copy(update={"ranks": ranks})
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

@@ -23,6 +23,7 @@ from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.proxies import step_loader
+from coterie.agents.user_loop.registered_state import RegisteredState
 from coterie.agents.user_loop.script_calls import clip_norm
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.agents.user_loop.tracked_script import SingleScores, TrackedScript, open_run
@@ -48,6 +49,9 @@ class ScriptAgent(ABC):
 
     name: str
     things: PreparedObjects | None = None
+
+    def __init__(self) -> None:
+        self._registered = RegisteredState()
 
     @property
     def device(self) -> str:
@@ -177,6 +181,29 @@ class ScriptAgent(ABC):
                 optimizer.load_state_dict(optimizer.state_dict())
         replacements = self._wrap(self.things, accumulate)
         return tuple(replacements.get(id(thing), thing) for thing in things)
+
+    def register_state(self, **objects: Any) -> None:
+        """Register state of the script that has to survive a failure and a resume.
+
+        The objects are saved in the run's checkpoints, and are restored in place on an agent that
+        joins late or resumes. Call this before the first epoch::
+
+            progress = {"best_loss": math.inf, "bad_epochs": 0}
+            me.register_state(progress=progress, ema=ema)
+
+        Args:
+            objects: Objects with `state_dict` and `load_state_dict`, or tensors, dicts, lists,
+                dataclasses and `SimpleNamespace` objects that hold tensors and plain values.
+
+        Raises:
+            JobError: If an object cannot be restored, or training has already begun.
+        """
+        if self.has_begun():
+            raise JobError(
+                "The script calls me.register_state after training has begun. Call it before the "
+                "first epoch."
+            )
+        self._registered.add(objects)
 
     @abstractmethod
     def say(self, text: str, end: str = "\n") -> None:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coterie.agents.adapters.install import install_adapters
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
@@ -100,6 +101,7 @@ class GroupAgent(ScriptAgent):
     """The agent of a script that `coterie run` started."""
 
     def __init__(self, context: ScriptContext) -> None:
+        super().__init__()
         self._context = context
         self.name = context.hello.name
         self._loop: ScriptLoop | None = None
@@ -424,7 +426,11 @@ def _execute_script(job: Job, agent: ScriptAgent) -> None:
     path = script.locate(job.root)
     token = current_agent.set(lambda: agent)
     try:
-        with _as_main(path, script.args), repeatable(job.deterministic):
+        with (
+            _as_main(path, script.args),
+            repeatable(job.deterministic),
+            install_adapters(agent, job),
+        ):
             runpy.run_path(str(path), run_name="__main__")
     except SystemExit as end:
         if end.code or not agent.has_begun():
