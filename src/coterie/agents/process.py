@@ -20,7 +20,8 @@ from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
-from coterie.agents.user_loop.script import ScriptContext, run_script
+from coterie.agents.user_loop.group_agent import ScriptContext
+from coterie.agents.user_loop.script import run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job

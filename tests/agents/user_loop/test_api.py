@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import coterie
 from coterie.agents.user_loop import api
 from coterie.agents.user_loop.gradient_accumulation import AccumulatingLoader
+from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
-from coterie.agents.user_loop.script import GroupAgent
 from coterie.errors import CheckpointError, JobError
 from tests.support.stand_in_gpu import stand_in_gpu
 

@@ -19,8 +19,10 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop import loop
 from coterie.agents.user_loop.api import SingleAgent
-from coterie.agents.user_loop.script import MAX_LINES_PER_S, ScriptContext, ScriptPrints, run_script
+from coterie.agents.user_loop.group_agent import ScriptContext
+from coterie.agents.user_loop.script import run_script
 from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
+from coterie.agents.user_loop.script_output import MAX_LINES_PER_S, ScriptPrints
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.errors import JobError, TrainingError

@@ -1,360 +1,32 @@
-"""Runs a user's script as one of several agents, with the worker in a second thread."""
+"""Runs a user's script as one of several agents, and reports how it ended."""
 
 from __future__ import annotations
 
-import json
 import runpy
 import sys
-import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, cast
 
-import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
-
-from coterie.agents.adapters.install import install_adapters
-from coterie.agents.group.worker import Worker
-from coterie.agents.runtime import effects
-from coterie.agents.runtime.best_sender import BestSender
-from coterie.agents.runtime.executor import run_effects
+from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed
-from coterie.agents.user_loop.api import ScriptAgent, T, current_agent
-from coterie.agents.user_loop.data_fingerprint import take_fingerprint
-from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.loop import (
-    NO_STEP_ERROR,
-    EndRequest,
-    LoopRequest,
-    ScriptLoop,
-    StepRequest,
-)
-from coterie.agents.user_loop.multi_optimizer import OtherOptimizers
-from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
-from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
-from coterie.agents.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
-from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
-from coterie.agents.user_loop.script_seeds import ScriptSeeds
-from coterie.agents.user_loop.shared_loader import SharedLoader
-from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
-from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
-from coterie.config.best_metric import BestMetric, best_metric_of
+from coterie.agents.user_loop.api import ScriptAgent
+from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext, is_machine_error
+from coterie.agents.user_loop.script_output import MAX_LINE_CHARS, ScriptPrints, capture_output
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
-from coterie.config.trackers import tracker_names
-from coterie.errors import CoterieError, JobError, TrainingError, quoted
-from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.torch_device import fork_random_state, is_out_of_memory
-from coterie.runs.best_weights import BestScore
+from coterie.errors import CoterieError, quoted
 from coterie.tracebacks import describe_error
-from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable
-from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
-    DataWarning,
     Goodbye,
-    Hello,
     JobRefused,
     RunFailed,
-    Scores,
     ScriptEndedEarly,
-    ScriptOutput,
-    TrackersWanted,
-    WireMessage,
 )
 
-MAX_LINE_CHARS = 2000
 MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
-# Wrong paths are the script's errors.
-PATH_ERRORS = (
-    *(FileNotFoundError, FileExistsError, PermissionError),
-    *(IsADirectoryError, NotADirectoryError),
-)
-UNSHARED_STEPS_WARNING = (
-    "The script left its loop between two synchronisations of local steps, so agents ended with "
-    "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
-    "use --set until.steps=N, or choose --strategy all-reduce."
-)
-DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
-MAX_LINES_PER_S = 10  # a loop may print after each step
-MAX_HELD_LINES = 100
-
-
-@dataclass(frozen=True)
-class ScriptContext:
-    """The job and the connection that a script needs to take part in a run."""
-
-    hello: Hello
-    job: Job
-    files: Mapping[str, bytes]  # of a checkpoint to resume from
-    execute: Callable[[Any], Any]
-    send: Callable[[WireMessage], None]
-    get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
-
-
-class GroupAgent(ScriptAgent):
-    """The agent of a script that `coterie run` started."""
-
-    def __init__(self, context: ScriptContext) -> None:
-        super().__init__()
-        self._context = context
-        self.name = context.hello.name
-        self._loop: ScriptLoop | None = None
-        self._worker: Worker | None = None
-        self._num_threads = torch.get_num_threads()
-        self._num_agreed: dict[int, int] = {}  # calls of `agree` before the last, by epoch
-        self._schedules = SharedSchedules()
-        self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
-        self._scores = GroupScores(context.job.best, context.execute)
-        self._seeds = ScriptSeeds(context.job.seed, self.name)
-        self._fingerprint: DataFingerprint | None = None
-        self._warnings: set[str] = set()
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        """Seed the script, and watch its optimizers and the files that it saves."""
-        agents = self._context.job.agents
-        is_alone = agents.num_requested == 1 and not agents.remote
-        others = OtherOptimizers(lambda: None if is_alone else self._loop, self._warn)
-        with self._seeds.common(), others.watched(), guard_files(self._file_status):
-            yield
-
-    def _warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            self._context.send(DataWarning(text=text))
-
-    @property
-    def is_first(self) -> bool:
-        if self.status is not ScriptStatus.CURRENT:
-            return False  # other agents have reported this epoch
-        members = self._worker.membership.members if self._worker is not None else ()
-        return self.name == (members or (DEFAULT_FIRST_AGENT,))[0]
-
-    @property
-    def should_stop(self) -> bool:
-        return self._loop is not None and self._loop.is_over
-
-    @property
-    def status(self) -> ScriptStatus:
-        """Describes whether the script's weights match the epoch that it has reached."""
-        if self._loop is None or self._worker is None:
-            return ScriptStatus.CURRENT
-        if self._loop.is_stopped:
-            return ScriptStatus.STOPPED
-        if self._loop.is_over and self.name not in self._worker.membership.members:
-            return ScriptStatus.IDLE
-        return ScriptStatus.BEHIND if self._loop.is_behind else ScriptStatus.CURRENT
-
-    def _file_status(self) -> ScriptStatus:
-        """Return the status that decides whether the script may write files.
-
-        An agent without samples has the current weights, but lacks state such as a moving average.
-        The first agent always writes, because a script may save on that agent only.
-        """
-        is_idle = self._loop is not None and self._loop.is_idle and not self.is_first
-        status = self.status
-        return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
-
-    def report_loss(self, loss: Tensor | float) -> None:
-        if self._loop is not None:
-            self._loop.loss = loss.item() if isinstance(loss, Tensor) else loss
-
-    def weigh(self, weight: float) -> None:
-        if self._loop is not None:
-            self._loop.weigh(weight)
-
-    def say(self, text: str, end: str = "\n") -> None:
-        self._context.send(ScriptOutput(text=text[:MAX_LINE_CHARS]))
-
-    def agree(self, value: T) -> T:
-        if self._loop is None or not self._loop.has_begun:
-            raise JobError(
-                "The script calls me.agree before the first epoch. Call it during or after an "
-                "epoch."
-            )
-        epoch = self._loop.num_epochs
-        self._num_agreed = {epoch: self._num_agreed.get(epoch, -1) + 1}
-        return self._agree_on(f"{epoch}.{self._num_agreed[epoch]}", value)
-
-    def _agree_on(self, key: str, value: T) -> T:
-        try:  # numbers of torch and numpy become plain ones
-            text = json.dumps(value.item() if hasattr(value, "item") else value)
-        except (TypeError, ValueError, RuntimeError) as error:
-            raise JobError(
-                f"me.agree cannot share a {type(value).__name__} ({error}). Pass numbers, "
-                "strings, lists or dicts."
-            ) from error
-        agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
-        return agreed
-
-    def epochs(self, num: int) -> Iterator[int]:
-        if self._loop is None:
-            raise JobError("Call me.prepare before me.epochs.")
-        self._loop.end_peek()
-        self._loop.num_epochs = self._loop.start_worker(self._start_worker)
-        for number in range(self._loop.num_epochs, num):
-            if self.should_stop:
-                return
-            yield number
-
-    def rollouts(
-        self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
-    ) -> Iterator[tuple[int, int]]:
-        super().rollouts(model, optimizer, num, num_steps)  # refuses what it refuses alone
-        self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
-        self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
-        follow_script(loop.seen_loss.note)
-        self._seeds.separate()
-        return self._iterate_rollouts(loop, num)
-
-    def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
-        for number in self.epochs(num):
-            loop.enter_epoch(self._start_worker)
-            while (steps := loop.next_batch()) is not None:
-                yield number, len(steps)
-                loop.step()
-            loop.is_in_epoch = False
-
-    def _report_scores(self, model: nn.Module, metrics: dict[str, float]) -> None:
-        counts = (0, 0, 0)
-        if self._loop is not None and self._worker is not None:
-            worker = self._worker
-            counts = worker.committed_round, worker.learner.num_steps, self._loop.num_epochs
-        self._scores.report(model, metrics, counts)
-
-    def _track(self, trackers: str | Sequence[str]) -> None:
-        self._context.send(TrackersWanted(trackers=tracker_names(trackers)))
-
-    def _set_max_norm(self, max_norm: float) -> None:
-        assert self._loop is not None
-        self._loop.max_norm = max_norm
-
-    def end(self) -> None:
-        """After the script has returned, wait until the run no longer needs this agent."""
-        if self._loop is None or not self._loop.has_begun:
-            raise JobError(
-                "The script ended without training. It must call coterie.join() and "
-                "me.prepare(...), and iterate over the prepared loader."
-            )
-        if self._loop.num_step_calls == self._loop.num_ignored_steps:
-            self._loop.raise_if_step_was_missed()
-            if self._has_left_model_untrained():
-                raise TrainingError(NO_STEP_ERROR)
-        if self._has_unshared_steps():
-            self._warn(UNSHARED_STEPS_WARNING)
-        self._scores.wait()
-        self._loop.drain_requests(self._context.send)
-
-    def _has_left_model_untrained(self) -> bool:
-        """Return whether the script read batches but ended before any optimizer step was taken."""
-        assert self._worker is not None
-        return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
-
-    def _has_unshared_steps(self) -> bool:
-        """Return whether the script left its loop between two synchronisations of local steps."""
-        assert self._loop is not None
-        assert self._worker is not None
-        has_others = len(self._worker.membership.members) > 1
-        is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
-        return has_others and is_in_round and not self._worker.has_global_params()
-
-    def has_begun(self) -> bool:
-        return self._loop is not None and self._loop.has_begun
-
-    def has_had_batch(self) -> bool:
-        return self._loop is not None and self._loop.has_had_batch
-
-    def end_by(self, error: Exception) -> bool:
-        """Report the script's exception and wait to be released. Return False if no run is active.
-
-        If the exception occurs during a step, other agents take over the samples, and raise it too
-        if the script is at fault. An exception between steps may reach them much later.
-        """
-        if self._loop is None or not self._loop.has_begun or self._loop.is_over:
-            return False
-        is_alone = is_machine_error(error) or self._loop.is_in_step
-        self._loop.end_by(error, is_certain_elsewhere=not is_alone)
-        return True
-
-    def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
-        prepared.validated()
-        if prepared.loader.num_workers and prepared.is_stream:
-            self.print("num_workers is ignored, because each agent reads the stream itself.")
-        assert prepared.loader.batch_size is not None
-        self._loop = loop = ScriptLoop(
-            prepared.uncompiled_model, prepared.optimizer, prepared.loader.batch_size, accumulate
-        )
-        take_over_clipping(loop.take_over_clip)
-        sizes = LoaderSizes(prepared.loader.batch_size, accumulate, len(prepared.samples))
-        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self._warn)
-        follow_script(loop.seen_loss.note)
-        wrap_backward(loop.backward)
-        self._seeds.separate()
-        self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
-        self._optimizers = wrap_optimizers(prepared, loop)
-        loader = SharedLoader(
-            prepared.loader, loop, self._start_worker, self.device, prepared.samples, self._warn
-        )
-        replacements: dict[int, Any] = {id(prepared.loader): loader, **self._optimizers}
-        self._steps_per_epoch = len(loader)
-        for scheduler in prepared.schedulers:
-            replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
-        return replacements
-
-    def _share_scheduler(self, scheduler: LRScheduler) -> SharedScheduler:
-        assert self._loop is not None
-        number = len(self._schedules.parts)
-        shared = SharedScheduler(
-            scheduler,
-            self._loop,
-            lambda key, value: self._agree_on(f"schedule {number}.{key}", value),
-            self._steps_per_epoch,
-        )
-        self._schedules.parts.append(shared)
-        return shared
-
-    def _start_worker(self) -> LoopRequest:
-        """Start the worker at the first epoch, and return its first request."""
-        loop, context = self._loop, self._context
-        assert loop is not None
-        assert self.things is not None
-        num_prepared = len(self.things.schedulers)
-        self.things = self.things.with_own_schedulers(self._optimizers.values())
-        for scheduler in self.things.schedulers[num_prepared:]:
-            self._share_scheduler(scheduler).take_over()
-        with fork_random_state():
-            setup = setup_from_script(context.job.name, self.things, loop, context.job.seed)
-            learner = ModelLearner(replace(setup, data_fingerprint=self._fingerprint))
-        if self.things.schedulers:
-            learner.scheduler = cast(LRScheduler, self._schedules)
-        self._worker = worker = Worker(
-            self.name,
-            learner,
-            hello=context.hello,
-            get_granted_cores=make_cores_reader(context.hello.device),
-        )
-        if context.files:
-            worker.resume(context.files)
-        learner.warm_up([0])
-        context.send(learner.ready())
-        request = loop.handoff.start_worker(lambda: self._run_worker(worker))
-        if not isinstance(request, EndRequest):
-            self._schedules.begin(request.data_epoch)
-        return request
-
-    def _run_worker(self, worker: Worker) -> None:
-        torch.set_num_threads(self._num_threads)  # which each thread has to set
-        run_effects(worker.run_loop(), self._context.execute)
-        if reason := self._context.get_lost_reason():
-            raise TrainingError(reason)
-        if worker.raised_reason:
-            raise AgentFailed(worker.raised_reason)
 
 
 def run_script(context: ScriptContext) -> str:
@@ -366,7 +38,7 @@ def run_script(context: ScriptContext) -> str:
     agent, output = GroupAgent(context), deque[str](maxlen=MAX_OUTPUT_CHARS)
     prints = ScriptPrints(lambda: agent.things is not None, lambda: agent.is_first, agent.say)
     try:
-        with _capture_output(output, prints.write), agent.running():
+        with capture_output(output, prints.write), agent.running():
             _execute_script(context.job, agent)
         agent.end()
     except AgentFailed:
@@ -385,12 +57,6 @@ def run_script(context: ScriptContext) -> str:
         print(hide_secrets(traceback_text), file=sys.stderr)
         return _report_failure(context, agent, f"the script raised {quoted(error)}", traceback_text)
     return "the script ended"
-
-
-def is_machine_error(error: Exception) -> bool:
-    """Return whether an exception may concern only this machine, such as its memory or disk."""
-    is_local = isinstance(error, OSError | torch.AcceleratorError)
-    return is_out_of_memory(error) or (is_local and not isinstance(error, PATH_ERRORS))
 
 
 def _handle_exit(
@@ -424,43 +90,16 @@ def _execute_script(job: Job, agent: ScriptAgent) -> None:
     script = job.script
     assert script is not None
     path = script.locate(job.root)
-    token = current_agent.set(lambda: agent)
     try:
         with (
             _as_main(path, script.args),
             repeatable(job.deterministic),
-            install_adapters(agent, job),
+            adapters_installed(agent),
         ):
             runpy.run_path(str(path), run_name="__main__")
     except SystemExit as end:
         if end.code or not agent.has_begun():
             raise
-    finally:
-        current_agent.reset(token)
-
-
-class _TeeStream:
-    """A stream that also passes its text to callbacks."""
-
-    def __init__(self, stream: Any, *receivers: Callable[[str], None]) -> None:
-        self._stream, self._receivers = stream, receivers
-
-    def write(self, text: str) -> int:
-        for receive in self._receivers:
-            receive(text)
-        return int(self._stream.write(text))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
-
-
-@contextmanager
-def _capture_output(captured: deque[str], show: Callable[[str], None]) -> Iterator[None]:
-    """Record stdout and stderr without suppressing them, and pass stdout to `show`."""
-    out = _TeeStream(sys.stdout, captured.append, show)
-    err = _TeeStream(sys.stderr, captured.append)
-    with redirect_stdout(cast(Any, out)), redirect_stderr(cast(Any, err)):
-        yield
 
 
 @contextmanager
@@ -472,84 +111,3 @@ def _as_main(path: Path, args: list[str]) -> Iterator[None]:
         yield
     finally:
         sys.argv, sys.path[:] = argv, folders
-
-
-class ScriptPrints:
-    """Buffers a script's output, and forwards it once the script has called `me.prepare`.
-
-    A script that ends before that reports its output by itself.
-
-    >>> shown = []
-    >>> prints = ScriptPrints(lambda: True, lambda: True, shown.append, clock=lambda: 0.0)
-    >>> prints.write("loss 0.5\\nloss")
-    >>> prints.write(" 0.4\\n")
-    >>> shown
-    ['loss 0.5', 'loss 0.4']
-    """
-
-    def __init__(
-        self,
-        is_prepared: Callable[[], bool],
-        is_first: Callable[[], bool],
-        say: Callable[[str], None],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._is_prepared, self._is_first = is_prepared, is_first
-        self._say, self._clock = say, clock
-        self._rest, self._held = "", list[str]()
-        self._second_began_s, self._num_in_second = clock(), 0
-
-    def write(self, text: str) -> None:
-        """Add text, which may end in the middle of a line."""
-        *lines, self._rest = (self._rest + text).split("\n")
-        self._held = [*self._held, *lines][-MAX_HELD_LINES:]
-        if self._held and self._is_prepared():
-            lines, self._held = self._held, []
-            for line in lines if self._is_first() else ():
-                self._show(line.rpartition("\r")[2])  # a progress bar writes over itself
-
-    def _show(self, line: str) -> None:
-        now_s = self._clock()
-        if now_s >= self._second_began_s + 1.0:
-            self._second_began_s, self._num_in_second = now_s, 0
-        self._num_in_second += 1
-        if line.strip() and self._num_in_second <= MAX_LINES_PER_S:
-            self._say(line)
-        elif self._num_in_second == MAX_LINES_PER_S + 1:
-            self._say("… more lines are in this agent's log")
-
-
-class GroupScores:
-    """Sends an agent's metrics and its best weights to the coordinator."""
-
-    def __init__(
-        self, best: BestMetric | None, execute: Callable[[effects.Effect], object]
-    ) -> None:
-        self._best, self._execute = best, execute
-        self._best_value: float | None = None  # of this agent's own weights
-        self._sender = BestSender()
-
-    def report(
-        self, model: nn.Module, metrics: Mapping[str, float], counts: tuple[int, int, int]
-    ) -> None:
-        """Send the metrics, and the weights if they are this agent's best so far.
-
-        `counts` holds the number of rounds, steps and epochs.
-        """
-        round_number, num_steps, num_epochs = counts
-        best = best_metric_of(self._best, [*metrics])
-        score = BestScore.of(metrics, best, num_steps, num_epochs)
-        is_best = score.beats(self._best_value)
-        scores = Scores(
-            round=round_number, metrics=dict(metrics), seconds=0.0, has_best_weights=is_best
-        )
-        self._execute(effects.SendMessage(scores))
-        if is_best:
-            self._best_value = score.value
-            self._sender.hold(round_number, model.state_dict(), score)
-            if self._sender.release():
-                self._execute(effects.SendInBackground(self._sender.messages))
-
-    def wait(self) -> None:
-        """Wait until the best weights are sent."""
-        self._sender.wait()
