@@ -204,6 +204,11 @@ class Strategy:
         )
 
     @cached_property
+    def has_common_steps(self) -> bool:
+        """Whether all agents compute each step together, on their parts of one batch."""
+        return not (self.has_local_steps or self.exchange.asynchronous or self.exchange.quorum)
+
+    @cached_property
     def keeps_gradients_on_device(self) -> bool:
         """Whether gradients are only averaged, for which they need not pass through main memory."""
         return self.is_plain_average and len(self.transforms) == 1

@@ -108,6 +108,8 @@ class GroupMember:
     batch_in_progress: int = 0  # the size of the batch that is being computed
     raised_reason: str = ""  # the last exception of the user's code, if there was one
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
+    is_computing: bool = False  # whether a round's update is being computed
+    waited_s: float = 0.0  # for other agents, within the current computation
 
     def __post_init__(self) -> None:
         task, seed = self.learner.task, self.learner.setup.seed
@@ -158,6 +160,15 @@ class GroupMember:
         """The device of the updates. It is the CPU unless gradients are only averaged."""
         keeps_device = self.active_strategy.keeps_gradients_on_device
         return self.learner.trained.device if keeps_device else torch.device("cpu")
+
+    @property
+    def repeats_aborted_steps(self) -> bool:
+        """Whether a new group computes an aborted step again, on the whole batch.
+
+        Otherwise a lost agent's samples would form an extra step, which a script does not expect.
+        """
+        has_common_steps = self.strategy is not None and self.strategy.has_common_steps
+        return has_common_steps and self.learner.setup.user_loop is not None
 
     @property
     def held_round(self) -> int:
@@ -304,6 +315,9 @@ class GroupMember:
         self, work: RoundWork, batches: Batches, compute_s: float, now_s: float
     ) -> None:
         """Record a computation on some batches that has just ended."""
+        waited_s, self.waited_s = self.waited_s, 0.0
+        compute_s -= waited_s
+        work.exchange_s += waited_s
         work.compute_s += compute_s
         if num_samples := sum(map(len, batches)):
             self.pending_report.add_compute_time(num_samples, len(batches), compute_s, now_s)

@@ -124,6 +124,8 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             has_restored_state = False
         else:
             has_restored_state = yield from align_members(member)
+            if member.held_round > member.last_valid_round:
+                member.drop_pending()
             member.buffers.start_group(member.committed_round)
     except Aborted:
         yield from wait_for_membership(member)
@@ -190,7 +192,7 @@ def _progress_of(member: GroupMember) -> MemberProgress:
     frozen_digest = describe_frozen(member.learner).digest if is_compared else ""
     return MemberProgress(
         member.committed_round,
-        member.held_round,
+        0 if member.repeats_aborted_steps else member.held_round,
         member.pending.contribution.work.round if member.pending else 0,
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),

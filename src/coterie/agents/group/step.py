@@ -6,8 +6,8 @@
 4. `apply` steps the optimizer on the result, or moves the global parameters by it.
 
 An aborted exchange is repeated with the same contribution in the next group, so a lost agent costs
-the others no computation. Two fast paths do all four at once within `compute`: an agent that trains
-alone, and a plain all-reduce during the backward pass.
+the others no computation. Only a script's step is computed again. Two fast paths do all four at
+once within `compute`: an agent that trains alone, and a plain all-reduce during the backward pass.
 
 Shape suffixes: N trainable parameters, F those of the round's fragment, K the shared part of these.
 """
@@ -135,6 +135,7 @@ def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Ou
 
     An agent whose values are not finite skips the round: it contributes zeros with a weight of 0.
     """
+    member.is_computing = True
     try:
         update_N = yield from _computation(member, work)
         if isinstance(update_N, Outcome):
@@ -150,6 +151,8 @@ def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Ou
         if isinstance(error, LoopEnded) and not member.active_strategy.exchange.asynchronous:
             raise
         work.loss_sum, work.skip_reason = 0.0, str(error)
+    finally:
+        member.is_computing = False
     if work.skip_reason:
         return (yield from _skip_round(member, work))
     if work.missed_step_reason:

@@ -110,6 +110,13 @@ class StreamGradient(WorkerEffect):
 
 
 @dataclass(frozen=True)
+class SumWithinStep(WorkerEffect):
+    """All-reduce a vector from within a computation. Waiting for it does not count as stuck."""
+
+    vector_N: Tensor
+
+
+@dataclass(frozen=True)
 class CheckReachable(WorkerEffect):
     """Try to connect to each host's address, and return which hosts responded."""
 

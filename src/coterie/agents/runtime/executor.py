@@ -180,6 +180,9 @@ class AgentEffectExecutor:
         match effect:
             case effects.StreamGradient(run, _):
                 return self._stream_gradient(run)
+            case effects.SumWithinStep(vector_N):
+                with self._waiting_for_peers():
+                    return self._transports.active_transport.all_reduce(vector_N)
             case effects.FormGroup(membership):
                 return self._transports.form_group(membership)
             case effects.StartCollective(collective):

@@ -36,6 +36,7 @@ from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.script_output import MAX_LINE_CHARS
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.step_collectives import StepCollectives
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of
@@ -84,6 +85,10 @@ class ScriptContext:
 class GroupAgent(ScriptAgent):
     """The agent of a script that `coterie run` started."""
 
+    # An adapter clears these if its framework does the work itself.
+    shares_schedulers = True  # whether schedulers that were not prepared are found and stepped
+    restores_loop = True  # whether a returning script is led to the step that the group has reached
+
     def __init__(self, context: ScriptContext) -> None:
         super().__init__()
         self._context = context
@@ -98,17 +103,29 @@ class GroupAgent(ScriptAgent):
         self._seeds = ScriptSeeds(context.job.seed, self.name)
         self._fingerprint: DataFingerprint | None = None
         self._warnings: set[str] = set()
+        self._collectives: StepCollectives | None = None
+
+    @property
+    def loop(self) -> ScriptLoop:
+        """The training loop, which exists once the script has called `prepare`."""
+        assert self._loop is not None
+        return self._loop
+
+    def sum_over_agents(self, tensor: Tensor) -> Tensor:
+        """Sum a tensor over the agents that compute the current step together."""
+        return self._collectives.sum(tensor) if self._collectives else tensor
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
         agents = self._context.job.agents
         is_alone = agents.num_requested == 1 and not agents.remote
-        others = OtherOptimizers(lambda: None if is_alone else self._loop, self._warn)
+        others = OtherOptimizers(lambda: None if is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             yield
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
+        """Show a warning on the run's screen, once."""
         if text not in self._warnings:
             self._warnings.add(text)
             self._context.send(DataWarning(text=text))
@@ -164,9 +181,10 @@ class GroupAgent(ScriptAgent):
             )
         epoch = self._loop.num_epochs
         self._num_agreed = {epoch: self._num_agreed.get(epoch, -1) + 1}
-        return self._agree_on(f"{epoch}.{self._num_agreed[epoch]}", value)
+        return self.agree_on(f"{epoch}.{self._num_agreed[epoch]}", value)
 
-    def _agree_on(self, key: str, value: T) -> T:
+    def agree_on(self, key: str, value: T) -> T:
+        """Return the value that the first agent passes for this key."""
         try:  # numbers of torch and numpy become plain ones
             text = json.dumps(value.item() if hasattr(value, "item") else value)
         except (TypeError, ValueError, RuntimeError) as error:
@@ -181,7 +199,7 @@ class GroupAgent(ScriptAgent):
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")
         self._loop.end_peek()
-        self._loop.num_epochs = self._loop.start_worker(self._start_worker)
+        self._loop.num_epochs = self._loop.start_worker(self.start_worker)
         for number in range(self._loop.num_epochs, num):
             if self.should_stop:
                 return
@@ -199,7 +217,7 @@ class GroupAgent(ScriptAgent):
 
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
         for number in self.epochs(num):
-            loop.enter_epoch(self._start_worker)
+            loop.enter_epoch(self.start_worker)
             while (steps := loop.next_batch()) is not None:
                 yield number, len(steps)
                 loop.step()
@@ -231,7 +249,7 @@ class GroupAgent(ScriptAgent):
             if self._has_left_model_untrained():
                 raise TrainingError(NO_STEP_ERROR)
         if self._has_unshared_steps():
-            self._warn(UNSHARED_STEPS_WARNING)
+            self.warn(UNSHARED_STEPS_WARNING)
         self._scores.wait()
         self._loop.drain_requests(self._context.send)
 
@@ -276,14 +294,14 @@ class GroupAgent(ScriptAgent):
         )
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(prepared.loader.batch_size, accumulate, len(prepared.samples))
-        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self._warn)
+        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn)
         follow_script(loop.seen_loss.note)
         wrap_backward(loop.backward)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
         self._optimizers = wrap_optimizers(prepared, loop)
         loader = SharedLoader(
-            prepared.loader, loop, self._start_worker, self.device, prepared.samples, self._warn
+            prepared.loader, loop, self.start_worker, self.device, prepared.samples, self.warn
         )
         replacements: dict[int, Any] = {id(prepared.loader): loader, **self._optimizers}
         self._steps_per_epoch = len(loader)
@@ -297,19 +315,20 @@ class GroupAgent(ScriptAgent):
         shared = SharedScheduler(
             scheduler,
             self._loop,
-            lambda key, value: self._agree_on(f"schedule {number}.{key}", value),
+            lambda key, value: self.agree_on(f"schedule {number}.{key}", value),
             self._steps_per_epoch,
         )
         self._schedules.parts.append(shared)
         return shared
 
-    def _start_worker(self) -> LoopRequest:
+    def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
         loop, context = self._loop, self._context
         assert loop is not None
         assert self.things is not None
         num_prepared = len(self.things.schedulers)
-        self.things = self.things.with_own_schedulers(self._optimizers.values())
+        if self.shares_schedulers:
+            self.things = self.things.with_own_schedulers(self._optimizers.values())
         for scheduler in self.things.schedulers[num_prepared:]:
             self._share_scheduler(scheduler).take_over()
         with fork_random_state():
@@ -323,6 +342,7 @@ class GroupAgent(ScriptAgent):
             hello=context.hello,
             get_granted_cores=make_cores_reader(context.hello.device),
         )
+        self._collectives = StepCollectives(worker, context.execute)
         if context.files:
             worker.resume(context.files)
         learner.warm_up([0])

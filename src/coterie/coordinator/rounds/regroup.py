@@ -358,6 +358,8 @@ def match_group_to_plan(run: Run) -> Steps:
             continue
         holders = _holders(membership)
         wanted = sorted(shares, key=lambda m: (m not in holders, m))
+        if run.job.script is not None:  # the first script saves, so it must have missed the least
+            wanted.sort(key=[*holders, *wanted].index)
         if not planning.is_asynchronous and membership.up_to_date.isdisjoint(wanted):
             wanted = [*holders, *wanted]  # the holders must pass on the parameters first
         yield from choose_transport(run, wanted)
