@@ -1,16 +1,16 @@
 """Splits the samples of an epoch into rounds, and each round into one lease for each agent.
 
-A position is an index into the shuffled order of one data epoch. A block names the positions of its
+A position is an index into the sample order of one data epoch. A block names the positions of its
 rounds. All agents and the coordinator split it with the same functions, so each position has
 exactly one owner without further messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.errors import CheckpointError, JobError
@@ -64,6 +64,20 @@ def split_spans(spans: Sequence[Span], num: int) -> tuple[tuple[Span, ...], tupl
         if stop > cut:
             rest.append((cut, stop))
     return tuple(taken), tuple(rest)
+
+
+def split_at_grid(spans: Sequence[Span], grid: int) -> Iterator[tuple[Span, ...]]:
+    """Group positions by the batch of `grid` positions to which they belong.
+
+    >>> list(split_at_grid([(1, 2), (3, 9)], 4))
+    [((1, 2), (3, 4)), ((4, 8),), ((8, 9),)]
+    """
+    pieces = (
+        (max(start, first), min(stop, first + grid))
+        for start, stop in spans
+        for first in range(start - start % grid, stop, grid)
+    )
+    return (tuple(batch) for _, batch in groupby(pieces, lambda span: span[0] // grid))
 
 
 def merge_spans(spans: Sequence[Span]) -> tuple[Span, ...]:
@@ -193,11 +207,17 @@ class Lease:
     """One agent's samples of one round, and its batch size.
 
     `part_stops` are the ends of the epoch's parts; empty if all positions are shuffled together.
+    With a `grid`, each step takes the positions between two of its multiples.
     """
 
     spans: tuple[Span, ...]
     batch: int
     part_stops: tuple[int, ...] = ()
+    grid: int = 0
+
+    @cached_property
+    def _step_stops(self) -> tuple[int, ...]:
+        return (0, *accumulate(map(count_positions, split_at_grid(self.spans, self.grid))))
 
     @cached_property
     def num_samples(self) -> int:
@@ -206,6 +226,8 @@ class Lease:
     @cached_property
     def num_steps(self) -> int:
         """The number of optimizer steps in this lease."""
+        if self.grid:
+            return len(self._step_stops) - 1
         return -(-self.num_samples // self.batch) if self.num_samples else 0
 
     def samples_in_step(self, step: int) -> int:
@@ -214,6 +236,8 @@ class Lease:
 
     def samples_before_step(self, step: int) -> int:
         """Return the number of samples in all earlier steps."""
+        if self.grid:
+            return self._step_stops[min(step, self.num_steps)]
         due = min(step * self.batch, self.num_samples)
         return num_to_take(due, self.num_samples, self.batch)
 
@@ -252,11 +276,13 @@ def cut_block(
     batch: int | None = None,
     parts: Sequence[EpochPart] = (),
     min_samples: int = MIN_MEMBER_SAMPLES,
+    grid: int = 0,
 ) -> tuple[dict[str, Lease], ...]:
     """Split a block into rounds of `steps_per_sync` steps on `sum(shares)` samples.
 
     The last round is shorter. If the epoch has parts, agents get the samples they own, and each
-    step takes the same fraction of what each owner has left.
+    step takes the same fraction of what each owner has left. With a `grid`, every step divides
+    one batch of that many positions, or what is left of it.
 
     >>> [sum(k.num_samples for k in r.values()) for r in cut_block([(0, 20)], {"a": 3, "b": 1}, 2)]
     [8, 8, 4]
@@ -264,6 +290,8 @@ def cut_block(
     >>> [k.spans for k in cut_block([(0, 10)], {"a": 3, "b": 2}, 1, parts=parts)[0].values()]
     [((0, 3),), ((6, 8),)]
     """
+    if grid:
+        return _cut_batches(spans, shares, steps_per_sync, grid)
     if parts:
         return _cut_parts(spans, shares, steps_per_sync, batch, parts)
     rounds = []
@@ -280,6 +308,19 @@ def cut_block(
         )
         rounds.append(cut_round(taken, shares, batch, min_samples))
     return tuple(rounds)
+
+
+def _cut_batches(
+    spans: Sequence[Span], shares: Mapping[str, int], steps_per_sync: int, grid: int
+) -> tuple[dict[str, Lease], ...]:
+    steps = [cut_round(batch, shares) for batch in split_at_grid(spans, grid)]
+
+    def lease(name: str, first: int) -> Lease:
+        own = [span for step in steps[first : first + steps_per_sync] for span in step[name].spans]
+        return Lease(_join_adjacent(own), shares[name], grid=grid)
+
+    firsts = range(0, len(steps), steps_per_sync)
+    return tuple({name: lease(name, first) for name in shares} for first in firsts)
 
 
 def clip_spans(spans: Sequence[Span], start: int, stop: int) -> tuple[Span, ...]:

@@ -91,6 +91,9 @@ class Script(JobSection):
     digest: str
     """The first 16 digits of the script's SHA-256, which ensure that all agents run the same
     script."""
+    order: Literal["loader", "shuffled"] = "shuffled"
+    """Whether batches follow the loader's sampler and `drop_last`, as in every new run, or all
+    samples are shuffled. A resumed run keeps its order."""
 
     @classmethod
     def from_path(cls, path: Path, args: Sequence[str]) -> Script:
@@ -103,7 +106,7 @@ class Script(JobSection):
             raise JobError(
                 f"{path} is a job file, not a script. Start it with: coterie train {path}"
             )
-        return cls(path=path.name, args=list(args), digest=_digest(path))
+        return cls(path=path.name, args=list(args), digest=_digest(path), order="loader")
 
     def locate(self, root: str) -> Path:
         """Return the script's path below `root`, or raise JobError if its content differs."""

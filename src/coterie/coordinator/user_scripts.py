@@ -18,6 +18,7 @@ ScriptMessage = (
     messages.UserEpochStarted
     | messages.UserLoopEnded
     | messages.ScriptOutput
+    | messages.EpochOrder
     | SharedValue
     | ScriptEndedEarly
     | TrackersWanted
@@ -32,6 +33,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             run.outbox.log(events.ScriptOutput(member=name, text=message.text))
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
+        case messages.EpochOrder():
+            _compare_order(run, name, message)
         case SharedValue():
             _share_value(run, name, message)
         case ScriptEndedEarly():
@@ -43,6 +46,19 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_epoch_started(run, message.data_epoch)
         case messages.UserLoopEnded():
             _handle_loop_ended(run, name)
+
+
+def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
+    """Raise TrainingError if two agents' samplers have formed different batches."""
+    if order.data_epoch > run.progress.num_script_epochs:
+        return
+    first, digest = run.progress.epoch_orders.setdefault(order.data_epoch, (name, order.digest))
+    if digest != order.digest:
+        raise TrainingError(
+            f"The loader's sampler formed different batches on {first} and {name} in epoch "
+            f"{order.data_epoch + 1}. Give it the same seed on all agents, and do not let it "
+            "depend on values that only one agent has."
+        )
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:

@@ -350,6 +350,8 @@ class Block(Record, kind="block"):
     """The parts of the epoch that only some agents own."""
     least: int
     """The smallest number of samples that an agent gets."""
+    grid: int = OPTIONAL
+    """The number of positions in a step if steps follow the batches of a script's loader, or 0."""
 
 
 class Committed(Record, kind="committed"):

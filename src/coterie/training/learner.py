@@ -47,7 +47,12 @@ from coterie.training.optimizer_state import (
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
 from coterie.training.random_state import RandomState, initial_seed
-from coterie.training.sample_order import shuffle_fingerprint
+from coterie.training.sample_order import (
+    PositionOrder,
+    SampleOrder,
+    sample_order_of,
+    shuffle_fingerprint,
+)
 from coterie.training.serialization import check_weights, copy_to_cpu
 from coterie.training.user_loop import UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
@@ -69,6 +74,7 @@ class LearnerSetup:
     batch: int | None = None  # samples of a step over all agents
     until: Mapping[str, float] = field(default_factory=dict)  # the limits of the job
     data_fingerprint: DataFingerprint | None = None  # for agents to compare
+    stable_shares: bool = False  # whether the user's loop needs the same rows of every batch
 
 
 class ModelLearner:
@@ -130,7 +136,7 @@ class ModelLearner:
         return TaskReady(
             names=self._first_layout.names,
             shapes=self._first_layout.shapes,
-            num_train=self.task.num_train,
+            num_train=self.sample_order.num_train,
             needs_closure=self.needs_closure,
             rates_fall=getattr(self.optimizer, "rates_fall", False),
             schedule_follows=followed_by(self.scheduler),
@@ -140,7 +146,16 @@ class ModelLearner:
             signature=describe_data(self.task),
             data=self.setup.data_fingerprint,
             sample_costs=self.sample_costs,
+            stable_shares=self.setup.stable_shares,
         )
+
+    @property
+    def sample_order(self) -> SampleOrder:
+        """The mapping from leased positions to the indices that this learner takes."""
+        loop, seed = self.setup.user_loop, self.setup.seed
+        if loop is not None and loop.num_positions is not None:
+            return PositionOrder(loop.num_positions, seed)
+        return sample_order_of(self.task, seed)
 
     @property
     def order_digest(self) -> int:
@@ -433,7 +448,9 @@ class ModelLearner:
 
     def private_state(self) -> dict[str, Any]:
         """Return this agent's own state: optimizer, scheduler, counters and random state."""
+        loop = self.setup.user_loop
         return {
+            **({"reads_ahead": True} if loop is not None and loop.reads_ahead else {}),
             "draws": self.random_state.state(),
             "trained": list(self.layout.names),
             **({"collected": self.collector.state()} if self.collector else {}),
@@ -449,6 +466,8 @@ class ModelLearner:
         self.abandon_send_buffers()
         load_optimizer_state(private, self.optimizer, self.scheduler, self.progress)
         self.random_state.restore(private.get("draws", ()))  # older checkpoints have none
+        if self.setup.user_loop is not None and private.get("reads_ahead"):
+            self.setup.user_loop.expect_read_ahead()
         if self.collector is not None:
             self.collector.restore(private["collected"])
 

@@ -87,6 +87,15 @@ class SequentialOrder(SampleOrder):
         return [i % self.num_train for i in range(size)]
 
 
+class PositionOrder(SampleOrder):
+    """Leaves positions as they are, for a script whose own sampler maps them to samples."""
+
+    def indices(
+        self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
+    ) -> list[int]:
+        return [position for start, stop in spans for position in range(start, stop)]
+
+
 def sample_order_of(task: IndexedTask, seed: int) -> SampleOrder:
     """Return the sample order that suits a task's dataset.
 

@@ -2,16 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Protocol
 
 from torch import nn
 from torch.optim import Optimizer
 
 from coterie.errors import CoterieError, NonFiniteError
+from coterie.leases import Lease, clip_spans, cut_round
 
 # Expected samples of this step and of later ones; computed only where batches are prefetched.
 UpcomingBatches = Callable[[], Sequence[Sequence[int]]]
+
+
+@dataclass(frozen=True)
+class RoundPlan:
+    """The leases of a round whose steps follow the batches of a script's loader.
+
+    >>> leases = {"a": Lease(((0, 3),), 3, grid=4), "b": Lease(((3, 4),), 1, grid=4)}
+    >>> RoundPlan("a", leases).step_after(0), RoundPlan("a", leases).positions(1, 8)
+    (1, [4, 5, 6])
+    """
+
+    agent: str
+    leases: Mapping[str, Lease]
+
+    @property
+    def grid(self) -> int:
+        """The number of positions in a whole step."""
+        return next(iter(self.leases.values())).grid
+
+    @cached_property
+    def last_step(self) -> int:
+        """The number, within the epoch, of the round's last step."""
+        return (max(k.spans[-1][1] for k in self.leases.values() if k.spans) - 1) // self.grid
+
+    def step_after(self, number: int) -> int:
+        """Return the number of the step that this agent is expected to take after this one."""
+        own = self.leases[self.agent].spans if self.agent in self.leases else ()
+        later = clip_spans(own, (number + 1) * self.grid, (self.last_step + 1) * self.grid)
+        return later[0][0] // self.grid if later else self.last_step + 1
+
+    def positions(self, number: int, num_positions: int) -> list[int]:
+        """Return this agent's positions in a step, if the shares stay as they are."""
+        step = number * self.grid, min((number + 1) * self.grid, num_positions)
+        leases = cut_round([step], {name: lease.batch for name, lease in self.leases.items()})
+        spans = leases[self.agent].spans if self.agent in leases else ()
+        return [position for start, stop in spans for position in range(start, stop)]
 
 
 class LoopEnded(CoterieError):
@@ -39,6 +78,21 @@ class UserLoop(Protocol):
     batch_size: int  # samples of one step over all agents
     upcoming_batches: UpcomingBatches
     batch_ratio: float  # the samples of a global step divided by this agent's samples
+    round_plan: RoundPlan | None
+
+    @property
+    def num_positions(self) -> int | None:
+        """The length of an epoch if the loop takes positions, or None if it takes indices."""
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the loop fetches a batch of the next step before the current step ends."""
+
+    def expect_read_ahead(self) -> None:
+        """Tell the loop that the same script has read ahead on another agent."""
+
+    def idle_step(self, data_epoch: int) -> None:
+        """Let the loop take a step on batches that do not count, and leave no gradient."""
 
     @property
     def weight(self) -> float | None:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import DataLoader
 
+from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.micro_batches import split_batch
@@ -88,9 +89,10 @@ class ScriptGroup:
 
     def setup(self, name: str) -> Any:
         model = net()
-        optimizer, loader = sgd(model), DataLoader(self.env.samples, 8 // self.accumulate)
+        optimizer, loader = sgd(model), DataLoader(self.env.samples, 8 // self.accumulate, True)
         assert loader.batch_size is not None
-        loop = ScriptLoop(model, optimizer, loader.batch_size, self.accumulate)
+        order = BatchOrder(loader, self.env.samples, self.accumulate)
+        loop = ScriptLoop(model, optimizer, loader.batch_size, self.accumulate, order)
         loop.summed_losses = SummedLosses(sizes=LoaderSizes(loader.batch_size, self.accumulate, 40))
         mine = Mine(
             model,
@@ -123,7 +125,7 @@ class ScriptGroup:
         for data_epoch in range(num_passes):
             self.offer_epoch(data_epoch)
             first = 5 * data_epoch + 1
-            spans = {"spans": ((0, 40),), "data_epoch": data_epoch, **given}
+            spans = {"spans": ((0, 40),), "data_epoch": data_epoch, "grid": 8, **given}
             self.group.send(self.env.block(1, first, 40, **spans))
         self.offer_epoch(num_passes)
         return cast(list[Tensor], self.group.vectors())
@@ -635,7 +637,7 @@ def test_an_iteration_without_steps_sees_all_samples_and_trains_nothing(
         scripts, num_rounds = ScriptGroup(env, script, scheduled=True), 1 if strategy else 5
         for epoch in range(2):
             scripts.offer_epoch(epoch)
-            fields = {"spans": ((0, 40),), "data_epoch": epoch, **strategy}
+            fields = {"spans": ((0, 40),), "data_epoch": epoch, "grid": 8, **strategy}
             scripts.group.send(env.block(1, num_rounds * epoch + 1, 40, **fields))
         scripts.offer_epoch(2)
         assert not scripts.errors

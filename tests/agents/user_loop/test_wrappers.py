@@ -11,11 +11,8 @@ from torch import nn
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import (
     DataLoader,
-    DistributedSampler,
     IterableDataset,
-    RandomSampler,
     TensorDataset,
-    WeightedRandomSampler,
 )
 
 from coterie.agents.user_loop.api import SingleAgent
@@ -64,16 +61,8 @@ def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
     [
         (DataLoader(TensorDataset(torch.ones(0))), "dataset is empty"),
         (DataLoader(Numbered(Streamed()), shuffle=True), "A stream cannot be shuffled"),
-        (DataLoader(Streamed(), batch_size=None), "batch_size and shuffle only"),
-        (DataLoader(PAIRS, sampler=WeightedRandomSampler([1.0] * 6, 6)), "WeightedRandomSampler"),
-        (DataLoader(PAIRS, sampler=RandomSampler(PAIRS, True)), "skips or repeats samples"),
-        (
-            DataLoader(PAIRS, sampler=RandomSampler(PAIRS, num_samples=3)),
-            "skips or repeats samples",
-        ),
-        (DataLoader(PAIRS, sampler=DistributedSampler(PAIRS, 2, 0)), "DistributedSampler"),
-        (DataLoader(PAIRS, batch_sampler=[[0, 1], [2]]), "samples with list"),
-        (DataLoader(PAIRS, batch_size=None), "batch_size and shuffle only"),
+        (DataLoader(Streamed(), batch_size=None), "batch_size or a batch_sampler"),
+        (DataLoader(PAIRS, batch_size=None), "batch_size or a batch_sampler"),
     ],
 )
 def test_data_that_agents_cannot_share_is_refused(loader: Any, words: str) -> None:

@@ -31,6 +31,7 @@ from coterie.transport.control.messages import (
     DataWarning,
     Dismissal,
     EndProbe,
+    EpochOrder,
     Evaluate,
     FinishSync,
     Goodbye,
@@ -122,6 +123,7 @@ FROM_AGENT: list[WireMessage] = [
     Goodbye(),
     LeaveRequest(),
     SharedValue(key="seed", value="7"),
+    EpochOrder(data_epoch=1, digest=7),
     TrackersWanted(trackers=["tensorboard"]),
     CodeRaised(reason="ValueError: no", place="task.py:3"),
 ]

@@ -40,7 +40,6 @@ from coterie.tasks.base import MultiSourceTask
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
-from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
@@ -113,7 +112,7 @@ class GroupMember:
 
     def __post_init__(self) -> None:
         task, seed = self.learner.task, self.learner.setup.seed
-        self.sample_order = sample_order_of(task, seed)
+        self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)

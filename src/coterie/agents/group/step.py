@@ -53,7 +53,7 @@ from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncRes
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.strategy import LocalContribution, Memories
 from coterie.training.parameter_vector import mark_missing
-from coterie.training.user_loop import LoopEnded, StepSkipped
+from coterie.training.user_loop import LoopEnded, RoundPlan, StepSkipped
 from coterie.transport.control.messages import RoundSkipped
 from coterie.transport.data.nccl import have_own_gpus
 from coterie.types import Layout, Message
@@ -121,6 +121,8 @@ def begin_round(
     batches = list(member.sample_order.batches(data_epoch, lease))
     if (user_loop := member.learner.setup.user_loop) is not None:
         user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
+        has_grid = any(other.grid for other in leases.values())
+        user_loop.round_plan = RoundPlan(member.name, leases) if has_grid else None
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.multi_optimizer import Several
 from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.proxies import SteppedByScript
@@ -24,15 +25,15 @@ from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.machine.torch_device import best_device
 from coterie.tasks.samples import MapStyle, to_device
 from coterie.training.learner import LearnerSetup
-from coterie.training.user_loop import UserLoop
 from coterie.types import Batch
 
 
 class DryRunTask:
     """A task made of a script's model and loader, with a dummy loss and no metrics."""
 
-    def __init__(self, name: str, prepared: PreparedObjects) -> None:
+    def __init__(self, name: str, prepared: PreparedObjects, example: Sequence[int] = ()) -> None:
         self.name, self._prepared = name, prepared
+        self._example = example  # a batch, if not all samples can be collated together
 
     @property
     def train(self) -> MapStyle:
@@ -46,6 +47,8 @@ class DryRunTask:
         return copy.deepcopy(self._prepared.uncompiled_model)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
+        if self._example:
+            indices = [self._example[index % len(self._example)] for index in indices]
         return Batch(fetch_batch(self._prepared.loader, indices, self.train), len(indices))
 
     def sample(self, model: nn.Module, rng: torch.Generator, size: int) -> Batch:
@@ -105,13 +108,15 @@ def similar_optimizer(
 
 
 def setup_from_script(
-    name: str, prepared: PreparedObjects, user_loop: UserLoop, seed: int
+    name: str, prepared: PreparedObjects, user_loop: ScriptLoop, seed: int
 ) -> LearnerSetup:
     """Return the setup of the learner that follows a script, and of its profiled copies."""
     originals = [p for p in prepared.uncompiled_model.parameters() if p.requires_grad]
     is_placed = isinstance(prepared.optimizer, SteppedByScript)  # with tensors of the script
+    order = user_loop.order
+    example = next(order.latest_batches()) if order and not order.is_regular else ()
     return LearnerSetup(
-        task=DryRunTask(name, prepared),
+        task=DryRunTask(name, prepared, example),
         optimizer=partial(similar_optimizer, prepared.optimizer, originals),
         scheduler_every="step",
         device=str(originals[0].device) if is_placed else best_device(),

@@ -19,6 +19,7 @@ from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.executor import run_effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop.api import ScriptAgent, T
+from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.loop import (
@@ -50,6 +51,7 @@ from coterie.training.learner import ModelLearner
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
     DataWarning,
+    EpochOrder,
     Hello,
     Scores,
     ScriptOutput,
@@ -288,12 +290,13 @@ class GroupAgent(ScriptAgent):
         prepared.validated()
         if prepared.loader.num_workers and prepared.is_stream:
             self.print("num_workers is ignored, because each agent reads the stream itself.")
-        assert prepared.loader.batch_size is not None
+        order = self._batch_order(prepared, accumulate)
+        batch_size = order.batch_size if order else prepared.loader.batch_size or 1
         self._loop = loop = ScriptLoop(
-            prepared.uncompiled_model, prepared.optimizer, prepared.loader.batch_size, accumulate
+            prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
         take_over_clipping(loop.take_over_clip)
-        sizes = LoaderSizes(prepared.loader.batch_size, accumulate, len(prepared.samples))
+        sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn)
         follow_script(loop.seen_loss.note)
         wrap_backward(loop.backward)
@@ -308,6 +311,17 @@ class GroupAgent(ScriptAgent):
         for scheduler in prepared.schedulers:
             replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
         return replacements
+
+    def _batch_order(self, prepared: PreparedObjects, accumulate: int) -> BatchOrder | None:
+        """Return the loader's own order, or None if this run shuffles all samples."""
+        job = self._context.job
+        if job.script is not None and job.script.order == "shuffled":
+            return None
+
+        def report(data_epoch: int, digest: int) -> None:
+            self._context.send(EpochOrder(data_epoch=data_epoch, digest=digest))
+
+        return BatchOrder(prepared.loader, prepared.samples, accumulate, job.seed, report)
 
     def _share_scheduler(self, scheduler: LRScheduler) -> SharedScheduler:
         assert self._loop is not None

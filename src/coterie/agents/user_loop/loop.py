@@ -19,14 +19,30 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.agents.user_loop.micro_batches import MicroBatchWeights, split_batch
-from coterie.agents.user_loop.proxies import GradientVersions, OptimizerProxy, gradient_versions
+from coterie.agents.user_loop.batch_order import BatchOrder
+from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepBatches, split_step
+from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
+from coterie.agents.user_loop.proxies import OptimizerProxy
+from coterie.agents.user_loop.read_ahead import (
+    STALE_WARNING,
+    STRATEGY_ERROR,
+    TOO_FAR_ERROR,
+    UNMATCHED_ERROR,
+    BatchTracer,
+    Pace,
+)
 from coterie.agents.user_loop.script_calls import Clip, SeenLoss, clip_norm
 from coterie.agents.user_loop.summed_loss import SummedLosses
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.machine.torch_internals import BatchNorm
 from coterie.training.parameter_vector import named_parameters
-from coterie.training.user_loop import LoopEnded, ScriptRaised, StepSkipped, UpcomingBatches
+from coterie.training.user_loop import (
+    LoopEnded,
+    RoundPlan,
+    ScriptRaised,
+    StepSkipped,
+    UpcomingBatches,
+)
 from coterie.transport.control.messages import UserLoopEnded, WireMessage
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
@@ -40,10 +56,10 @@ NO_STEP_ERROR = (
 
 @dataclass(frozen=True)
 class StepRequest:
-    """Asks the script for the gradient on these micro-batches. The response is the loss."""
+    """Asks the script for the gradient on these positions. The response is the loss."""
 
     data_epoch: int
-    micro_batches: tuple[Sequence[int], ...]
+    positions: Sequence[int]  # none in an idle step
 
 
 @dataclass(frozen=True)
@@ -109,16 +125,32 @@ class ThreadHandoff:
         return self._requests.get()
 
 
+@dataclass(frozen=True)
+class _Prefetch:
+    """A script's request for a batch beyond the open step."""
+
+    step: OpenStep | None  # that the batch belongs to, or None if the iteration ended instead
+    plan: RoundPlan | None  # from which the batch was predicted
+    num_backward: int | None  # in the open step until then, if all its batches were trained
+
+
 class ScriptLoop:
     """The state of a script's training loop on one agent.
 
-    A batch has `batch_size` samples over all agents, and a step takes `accumulate` batches.
+    A batch has `batch_size` samples over all agents, and a step takes `accumulate` batches. Without
+    an `order`, the worker shuffles the samples, and its requests hold dataset indices.
     """
 
     def __init__(
-        self, model: nn.Module, optimizer: Optimizer, batch_size: int, accumulate: int = 1
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        batch_size: int,
+        accumulate: int = 1,
+        order: BatchOrder | None = None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.model, self.optimizer = model, optimizer
+        self.model, self.optimizer, self.order, self._warn = model, optimizer, order, warn
         self.accumulate, self.batch_size = accumulate, batch_size * accumulate
         has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         self._min_samples = 2 if has_norm else 1  # one sample has no variance
@@ -126,25 +158,23 @@ class ScriptLoop:
         self.num_epochs = 0  # that the loop has begun
         self.is_in_epoch = False
         self.max_norm = math.inf  # to clip the gradient to before a step
-        self.weights = MicroBatchWeights(self._gradients, accumulate)
         self._clips: list[Clip] = []  # that the script asked for since the last batch
         self._parameters = [p for _, p in named_parameters(model, optimizer)]
         self.loss = math.nan  # of the current batch, if the loop reports it
         self.seen_loss = SeenLoss()  # of the current step, where it does not
-        self.has_had_batch = False  # ever
+        self.weight: float | None = None  # of the last step, if it is not the leased samples
         self.has_stepped = False  # in this epoch
         self.upcoming_batches: UpcomingBatches = tuple
-        self._is_discarding = False
+        self.round_plan: RoundPlan | None = None
         self._request: LoopRequest | None = None
-        self._num_given = 0  # micro-batches of the request
-        self._versions_when_given: GradientVersions = []  # when the last of them was given
-        self._is_dropped = False  # whether the loop discarded its gradient
-        self._num_dropped = 0  # such batches in a row
+        self.open_step: OpenStep | None = None
+        self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
+        self._prefetch: _Prefetch | None = None
+        self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
         self.summed_losses = SummedLosses()
         self.batch_ratio = 1.0
-        self._is_weight_stated = False  # by the script, for the current batch
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
     def _init_reading(self) -> None:
@@ -154,8 +184,8 @@ class ScriptLoop:
         self.has_missed_step = False  # whether it last began to read after a backward pass
         self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
         self.is_peeking = False  # whether the script has begun an iteration and not yet stepped
-        self._discarded = ExitStack()
-        self.is_idle = False  # whether the script's latest step was on a batch that does not count
+        self._is_discarding, self._discarded = False, ExitStack()
+        self.is_idle = False  # whether the script's latest step was outside of the run's steps
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -164,9 +194,31 @@ class ScriptLoop:
         """Whether a step takes one batch."""
         return self.accumulate == 1
 
+    @property
+    def num_positions(self) -> int | None:
+        """The length of an epoch, if the loader's own order is used."""
+        return self.order.num_positions if self.order else None
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the script fetches a batch of the next step before the current step ends."""
+        return self.pace is Pace.AHEAD
+
+    def expect_read_ahead(self) -> None:
+        """Note that the same script has read ahead on another agent."""
+        self.pace = Pace.AHEAD
+
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
         """Compute the mean gradient on these samples, and return the loss, or NaN if unknown."""
-        return float(self.handoff.ask(StepRequest(data_epoch, self._split_batch(indices))))
+        return float(self.handoff.ask(StepRequest(data_epoch, indices)))
+
+    def idle_step(self, data_epoch: int) -> None:
+        """Let the script take a step on batches that do not count, and leave no gradient."""
+        self.optimizer.zero_grad()
+        try:
+            self.compute_gradient((), data_epoch)
+        finally:
+            self.optimizer.zero_grad()
 
     def request_epoch(self, data_epoch: int) -> bool:
         """End all earlier epochs, and return whether the script begins this one."""
@@ -224,15 +276,23 @@ class ScriptLoop:
 
     def likely_next_batch(self, indices: Sequence[int]) -> Sequence[int]:
         """Return the batch that probably follows this one, or an empty sequence."""
-        parts = [part for step in self.upcoming_batches() for part in self._split_batch(step)]
+        epoch = self.open_step.data_epoch if self.open_step else None
+        if epoch is None:
+            return ()
+        steps = (self._batches_at(epoch, positions) for positions in self.upcoming_batches())
+        parts = (part.indices for step in steps for part in step.parts)
         return next((next_batch for part, next_batch in pairwise(parts) if part == indices), ())
 
     def enter_epoch(self, start_worker: StartWorker) -> None:
         """Begin an epoch, or continue one in which the script has only peeked at a batch."""
         self.end_peek()
+        if self.order is not None:
+            self.order.begin_epoch(self.num_epochs)
         self.num_epochs += 1
-        if not self.has_stepped and self._is_untouched():  # the batch is given again
-            self._num_given = 0
+        if self._prefetch is not None and self._prefetch.step is None:
+            self._prefetch = None  # the script prefetches from the next epoch
+        elif (self.reads_ahead or not self.has_stepped) and self._is_untouched():
+            self._close_step()  # the batch is given again
         self._num_late_epochs += self.is_over
         if self._num_late_epochs > MAX_LATE_EPOCHS:
             print(
@@ -247,7 +307,29 @@ class ScriptLoop:
     @property
     def has_run_backward(self) -> bool:
         """Whether the script has run a backward pass in the current step."""
-        return self._is_dropped or bool(self.seen_loss) or not self._is_untouched()
+        is_dropped = self.open_step is not None and self.open_step.is_dropped
+        return is_dropped or bool(self.seen_loss) or not self._is_untouched()
+
+    @property
+    def has_had_batch(self) -> bool:
+        """Whether the script has ever received a batch of a step."""
+        return self.num_batches > 0
+
+    @property
+    def is_discarding(self) -> bool:
+        """Whether the current batch does not count."""
+        return self._is_discarding or bool(self.open_step and not self.open_step.current.scale)
+
+    @property
+    def batch_weight(self) -> float:
+        """The weight of the current batch in the global gradient, comparable between agents."""
+        step = self.open_step
+        return 0.0 if step is None or self._is_discarding else step.current_weight
+
+    @property
+    def newest_step(self) -> OpenStep | None:
+        """The step of the batch that the script has received last."""
+        return (self._prefetch and self._prefetch.step) or self.open_step
 
     @property
     def is_only_reading(self) -> bool:
@@ -255,18 +337,21 @@ class ScriptLoop:
 
         A script that discards a gradient, or whose gradient is not finite, only skips this step.
         """
-        if self.has_stepped or not self.is_in_step or self._is_dropped:
+        step = self.open_step
+        if self.has_stepped or step is None or not step.is_all_given or self._may_prefetch():
             return False
-        if not self.has_run_backward:
-            return True
-        gradients = self._gradients()
-        return bool(gradients) and all(bool(g.isfinite().all()) for g in gradients)
+        if step.num_turns or (step.has_queued and step.num_early_calls):
+            return False
+        if self.reads_ahead and step.data_epoch + 1 < self.num_epochs:
+            return False
+        return not self.has_run_backward or step.has_finite_gradient
 
     def undo_epoch(self) -> None:
         """Undo the start of an epoch, so that the next iteration yields its first batch again."""
-        self.has_missed_step = self.is_in_step and self.has_run_backward
+        is_trained = self._prefetch.num_backward is not None if self._prefetch else True
+        self.has_missed_step = self.is_in_step and self.has_run_backward and is_trained
         self.end_peek()
-        self._num_given = 0
+        self._close_step()
 
     def end_peek(self) -> None:
         """Do not count an iteration that the script has left before its first step.
@@ -281,6 +366,7 @@ class ScriptLoop:
     def pass_over_batch(self) -> None:
         """Drop the current batch without counting it toward the limit of skipped batches."""
         self._num_dropped -= 1
+        self.pace = Pace.ONE_BY_ONE
 
     def raise_if_step_was_missed(self) -> None:
         """Raise TrainingError if the script computed a gradient on a batch without stepping."""
@@ -292,13 +378,16 @@ class ScriptLoop:
 
         Raises TrainingError where a step is due and the loop has not taken it.
         """
-        self._require_step()
+        while self.open_step is not None and self.open_step.is_all_given:
+            if self._may_prefetch():
+                return self._give_ahead()
+            self._require_step(self.open_step)
         while True:
             match self._request:
                 case EpochRequest(data_epoch) if data_epoch < self.num_epochs:
                     self._request = self.handoff.answer(True)
-                case StepRequest(data_epoch, parts) if data_epoch < self.num_epochs:
-                    return self._give_batch(parts)
+                case StepRequest(data_epoch) if data_epoch < self.num_epochs:
+                    return self._give_batch(self._request)
                 case _:
                     self._end_script_if_stopped()
                     return None
@@ -311,38 +400,55 @@ class ScriptLoop:
             print("coterie: this agent does not hold the final weights, so its script ends here.")
             raise SystemExit
 
-    @property
-    def weight(self) -> float | None:
-        """The total weight of the current step's batches, if it is not their number of samples."""
-        return self.weights.stated
-
     def weigh(self, weight: float, is_inferred: bool = False) -> None:
         """Set the weight of the current batch, or raise TrainingError after its backward pass."""
-        if self._is_discarding or not self._num_given:
+        if self._is_discarding or (step := self.open_step) is None:
             return
-        if not self._is_untouched():
+        if step.is_untouched or step.num_turns:
+            step.weigh(weight)
+            step.is_weight_stated = not is_inferred
+        elif self._prefetch is None or self.reads_ahead:  # otherwise the script may only read
             raise TrainingError(
                 "The script calls me.weigh after loss.backward(). Call it before the backward pass."
             )
-        self.weights.state(weight)
-        self._is_weight_stated = not is_inferred
-        self._versions_when_given = gradient_versions(self._parameters)
 
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[None]:
-        """Scale a loss's summed terms, so that the agents' mean equals the gradient of the
-        sum.
-        """
-        request = self._request
-        if not isinstance(request, StepRequest) or not self._num_given or self._is_weight_stated:
+        """Attribute a backward pass to the current batch."""
+        if self.pace is Pace.UNKNOWN and (self._prefetch or self.is_reading):
+            self.tracer.trace(loss)
+        if (step := self.open_step) is None:
             yield
             return
-        num_samples = len(request.micro_batches[self._num_given - 1])
-        mean_samples = len({i for part in request.micro_batches for i in part}) / self.accumulate
-        factor = self.batch_ratio * mean_samples / num_samples
+        if step.current.scale and not step.is_weight_stated and self.pace is not Pace.ONE_BY_ONE:
+            self._infer_step_divisor(step, loss)
+        with ExitStack() as stack:
+            if step.current.scale and not step.is_weight_stated:
+                stack.enter_context(self._scaling_sums(step, loss))
+            yield
+        step.num_backward += 1
+        if step.has_queued:
+            self._clips = []
+        step.advance()
+
+    def _infer_step_divisor(self, step: OpenStep, loss: Tensor) -> None:
+        """Weigh a loss that the script divides by a count over all batches of the step."""
+        if step.is_fetched_first:
+            sizes = len(step.current.indices), sum(len(part.indices) for part in step.parts)
+            if divisor := self.summed_losses.step_divisor(loss, *sizes):
+                step.weigh(divisor / len(step.parts))
+                step.is_weight_stated = True
+
+    @contextmanager
+    def _scaling_sums(self, step: OpenStep, loss: Tensor) -> Iterator[None]:
+        """Scale a loss's summed terms, so that the agents' mean is the gradient of the sum."""
+        assert isinstance(self._request, StepRequest)
+        num_samples, scale = len(step.current.indices), step.current.scale
+        num_leased = len(self._request.positions) * step.batches.samples_per_position
+        factor = self.batch_ratio * num_leased / len(step.parts) / num_samples / scale
         with self.summed_losses.scaled(loss, num_samples, factor) as is_sum:
-            if is_sum and self.weights.stated is not None and self._is_untouched():
-                self.weigh(num_samples, is_inferred=True)  # in place of the inferred tokens
+            if is_sum and step.has_stated_weight and step.is_untouched:
+                step.weigh(num_samples * scale)  # in place of the inferred tokens
             self._loss_factor = self.batch_ratio if is_sum else 1.0
             yield
 
@@ -367,57 +473,83 @@ class ScriptLoop:
     @contextmanager
     def _restoring_model(self) -> Iterator[None]:
         saved_buffers = [buffer.clone() for buffer in self.model.buffers()]
-        self._is_discarding, self._versions_when_given = True, gradient_versions(self._parameters)
+        self._is_discarding = True
         self.seen_loss.clear()
         try:
             yield
         finally:
             self._is_discarding, self.loss = False, math.nan
             self.optimizer.zero_grad()
-            for buffer, saved in zip(self.model.buffers(), saved_buffers, strict=True):
-                buffer.data.copy_(saved)
+            restore_buffers(self.model, saved_buffers)
 
     def step(self) -> None:
-        """Submit the gradient once all batches of a step were given, and wait for the step."""
-        self.num_step_calls += 1
-        if self.is_reading and not self._num_given:
-            self.num_ignored_steps += 1
+        """Submit the gradient once all batches of a step were trained, and wait for the step."""
+        if (step := self.begin_step_call()) is None:
             return
+        num_parts = len(step.parts)
+        if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
+            step.num_early_calls += 1
+        elif step.has_queued and step.num_backward > num_parts:
+            raise TrainingError(UNMATCHED_ERROR)
+        else:
+            self._submit(step)
+
+    def begin_step_call(self) -> OpenStep | None:
+        """Record a call of `optimizer.step`, and return the open step unless the call is void."""
+        self.num_step_calls += 1
+        if (self.is_reading and self.open_step is None) or self._has_passed_over_step():
+            if (self.tracer.lag or 0) >= self.accumulate and self.pace is Pace.UNKNOWN:
+                raise TrainingError(TOO_FAR_ERROR)
+            self.num_ignored_steps += 1
+            return None
         self.is_peeking, self.is_idle = False, self._is_discarding
         if self.is_over or self._is_discarding:
-            return
-        if not isinstance(self._request, StepRequest) or not self._num_given:
+            return None
+        if self.open_step is None:
             raise TrainingError(
                 "The script calls optimizer.step() without a new batch from the prepared loader. "
                 "Call it once for each batch, inside the loop over the loader."
             )
         self.num_epochs, self._is_epoch_undone = self.num_epochs + self._is_epoch_undone, False
-        if self._num_given < len(self._request.micro_batches):
-            return
-        self.weights.finish()
+        return self.open_step
+
+    def _submit(self, step: OpenStep) -> None:
+        assert isinstance(self._request, StepRequest)
+        if self._prefetch is not None and self._prefetch.step is not None:
+            self.pace = Pace.AHEAD
+        elif self.pace is Pace.UNKNOWN and len(step.parts) == self.accumulate:
+            self.pace = Pace.WITHIN_STEP if step.has_queued else Pace.ONE_BY_ONE
+        if self.reads_ahead and self.round_plan is None and self._request.positions:
+            raise TrainingError(STRATEGY_ERROR)
+        if self.order is not None and self._request.positions:
+            self.order.confirm(step.data_epoch)
+        self.weight = step.finish(len(self._request.positions))
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan
         self._num_dropped, self.has_stepped = 0, True
-        self._answer_request(loss)
+        self._end_step(loss)
         self._end_script_if_stopped()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients. A batch whose gradient is cleared before the step is skipped."""
-        if isinstance(self._request, StepRequest) and self._num_given and self._gradients():
-            num_learned = self._num_given - self._is_untouched()
-            if 0 < num_learned < len(self._request.micro_batches):
+        if (step := self.open_step) is not None and step.gradients():
+            if 0 < step.num_trained < len(step.parts):
                 return  # the step takes more batches
-            self._is_dropped = num_learned > 0
+            has_overflowed = self._prefetch is not None and not step.has_finite_gradient
+            if step.num_trained and self._prefetch and (self.reads_ahead or has_overflowed):
+                self._skip_step()  # now, because the next forward pass precedes the next fetch
+            elif self._prefetch is None:
+                step.is_dropped = step.num_trained > 0
         self.optimizer.zero_grad(set_to_none)
 
     @property
     def is_in_step(self) -> bool:
         """Whether the other agents wait for this loop's gradient."""
-        return isinstance(self._request, StepRequest) and self._num_given > 0
+        return self.open_step is not None
 
     def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:
         """Report an exception of the script, and wait until the worker has ended."""
-        self._request = self.handoff.answer(ScriptRaised(error, is_certain_elsewhere))
+        self._answer_request(ScriptRaised(error, is_certain_elsewhere))
         self._refuse_requests()
 
     def drain_requests(self, send: Callable[[WireMessage], None]) -> None:
@@ -439,39 +571,139 @@ class ScriptLoop:
         if isinstance(self._request, EndRequest) and self._request.error is not None:
             raise self._request.error
 
-    def _split_batch(self, indices: Sequence[int]) -> tuple[Sequence[int], ...]:
-        return split_batch(indices, self.accumulate, self._min_samples)
+    def _batches_at(
+        self, data_epoch: int, positions: Sequence[int], number: int | None = None
+    ) -> StepBatches:
+        """Return the micro-batches at some positions, or filler for step `number` without any."""
+        if self.order is not None and (positions or number is not None):
+            return self.order.step(data_epoch, positions, self._min_samples, number or 0)
+        if positions:
+            return split_step(positions, self.accumulate, self._min_samples)
+        filler = self.order.filler() if self.order else [0] * NUM_FILLER
+        return StepBatches((MicroBatch(filler, scale=0.0),) * self.accumulate)
 
-    def _give_batch(self, parts: tuple[Sequence[int], ...]) -> Sequence[int]:
-        at, self.has_had_batch = self._num_given, True
-        self.num_batches, self._is_weight_stated = self.num_batches + 1, False
-        if not at:
-            self.weights.reset()
+    def _step_number(self, request: StepRequest) -> int | None:
+        if self.round_plan is None:
+            return None
+        positions = request.positions
+        return positions[0] // self.batch_size if positions else self.round_plan.last_step
+
+    def _new_step(self, data_epoch: int, positions: Sequence[int], number: int | None) -> OpenStep:
+        batches = self._batches_at(data_epoch, positions, number)
+        return OpenStep(data_epoch, batches, self.model, self._parameters)
+
+    def _give_batch(self, request: StepRequest) -> Sequence[int]:
+        if self.open_step is None:
+            number = self._step_number(request)
+            self.open_step = self._new_step(request.data_epoch, request.positions, number)
             self.seen_loss.clear()
-        self.weights.begin(len(parts[at]))
-        self._num_given += 1
+        self.num_batches += 1
+        indices = self.open_step.give()
+        self.open_step.advance(may_wait=self.pace is not Pace.ONE_BY_ONE)
         self._clips = []  # the step takes those after its last batch
-        self._versions_when_given = gradient_versions(self._parameters)
-        return parts[at]
+        return indices
+
+    # -- batches beyond the open step -------------------------------------------------------------
+
+    def _may_prefetch(self) -> bool:
+        """Return whether a request for a batch would be one beyond the open step."""
+        step = self.open_step
+        if step is None or not step.is_all_given or step.num_turns:
+            return False
+        if self._prefetch is not None:
+            return False
+        if self.has_run_backward and not step.has_finite_gradient and not step.is_untouched:
+            return False  # the script skips this step
+        if self.reads_ahead or len(step.parts) < self.accumulate:
+            return True
+        if self.pace is not Pace.UNKNOWN or step.is_dropped or self.order is None:
+            return False
+        return self._following_step() is not None or (step.has_queued and step.num_backward > 0)
+
+    def _following_step(self) -> tuple[int, int | None] | None:
+        """Return the epoch and number of the next step, or None if the iteration ends first."""
+        request, plan = self._request, self.round_plan
+        assert isinstance(request, StepRequest)
+        number, epoch = self._step_number(request), request.data_epoch
+        if plan is None or number is None:
+            is_last = max(request.positions, default=-1) + 1 == self.num_positions
+            return None if is_last else (epoch, None)
+        if plan.step_after(number) * self.batch_size < (self.num_positions or 0):
+            return epoch, plan.step_after(number)
+        return (epoch + 1, 0) if epoch + 1 < self.num_epochs else None
+
+    def _give_ahead(self) -> Sequence[int] | None:
+        """Return the first batch of the next step, divided by the shares of the current round.
+
+        All agents do the same, so their parts make up the whole batch even if shares change.
+        """
+        step, plan, ahead = self.open_step, self.round_plan, None
+        assert step is not None
+        assert isinstance(self._request, StepRequest)
+        if following := self._following_step():
+            epoch, number = following
+            stop, own = self.num_positions or 0, self._request.positions
+            behind_own = range(max(own, default=0) + 1, stop)[: len(own)]
+            positions = plan.positions(number or 0, stop) if plan else behind_own
+            ahead = self._new_step(epoch, positions, number)
+            self.num_batches += 1
+        elif len(step.parts) == self.accumulate:
+            self.pace = Pace.AHEAD
+        is_trained = step.num_trained == len(step.parts)
+        self._prefetch = _Prefetch(ahead, plan, step.num_backward if is_trained else None)
+        return ahead.give() if ahead else None
+
+    def _has_passed_over_step(self) -> bool:
+        """Return whether the script has trained on a batch that it seemed to prefetch."""
+        prefetch, step = self._prefetch, self.open_step
+        if self.reads_ahead or step is None or prefetch is None or prefetch.step is None:
+            return False
+        return self.tracer.lag == 0 or prefetch.num_backward not in (None, step.num_backward)
+
+    def _end_step(self, answer: float | Exception) -> None:
+        """Respond to the worker, and open the next step if the script holds its first batch."""
+        prefetch = self._prefetch
+        self._answer_request(answer)
+        if prefetch is None or (step := prefetch.step) is None:
+            return
+        while isinstance(self._request, EpochRequest):
+            self._request = self.handoff.answer(True)
+        if not isinstance(request := self._request, StepRequest):
+            return
+        self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
+        self.open_step, self._clips = step, []
+        self.seen_loss.clear()
+        step.advance()
+        if prefetch.plan is not None and self.round_plan is not None:
+            is_same_step = step.batches.number == self._step_number(request)
+            have_all_stayed = prefetch.plan.leases.keys() <= self.round_plan.leases.keys()
+            if not (is_same_step and have_all_stayed and (request.positions or not step.weight)):
+                self._warn(STALE_WARNING)
+
+    # -- the end of a step ------------------------------------------------------------------------
+
+    def _close_step(self) -> None:
+        if self.open_step is not None:
+            self.open_step.close()
+        self.open_step = self._prefetch = None
 
     def _answer_request(self, answer: float | Exception) -> None:
-        self._num_given, self._is_dropped = 0, False
+        self._close_step()
         self._request = self.handoff.answer(answer)
 
-    def _require_step(self) -> None:
-        if not isinstance(self._request, StepRequest) or self._num_given < len(
-            self._request.micro_batches
-        ):
+    def _skip_step(self) -> None:
+        self._num_dropped += 1
+        self._end_step(self._dropped_error())
+
+    def _require_step(self, step: OpenStep) -> None:
+        if step.num_turns:  # the other optimizers do not step on this batch
+            self._submit(step)
             return
-        gradients = self._gradients()
-        if (
-            self._is_dropped
-            or not gradients
-            or not all(bool(g.isfinite().all()) for g in gradients)
-        ):
-            self._num_dropped += 1
-            self._answer_request(self._dropped_error())
+        if not step.has_finite_gradient:
+            self._skip_step()
             return
+        if step.has_queued and step.num_early_calls:
+            raise TrainingError(UNMATCHED_ERROR)
         raise self._missed_step_error() if self.has_run_backward else TrainingError(NO_STEP_ERROR)
 
     def _missed_step_error(self) -> TrainingError:
@@ -495,10 +727,7 @@ class ScriptLoop:
 
     def _is_untouched(self) -> bool:
         """Return whether no backward pass has run since the last batch was yielded."""
-        return gradient_versions(self._parameters) == self._versions_when_given
-
-    def _gradients(self) -> list[Tensor]:
-        return [p.grad for p in self._parameters if p.grad is not None]
+        return self.open_step is None or self.open_step.is_untouched
 
 
 class SharedOptimizer(OptimizerProxy):

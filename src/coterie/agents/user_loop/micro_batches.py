@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 
 from torch import Tensor
@@ -10,6 +11,37 @@ from torch import Tensor
 from coterie.machine.torch_internals import foreach_mul_
 
 MIN_WEIGHT = 1e-9  # of a batch that its loss has nothing of
+NUM_FILLER = 2  # samples of a batch that does not count: one has no variance to normalize by
+
+
+@dataclass(frozen=True)
+class MicroBatch:
+    """An agent's part of one of the loader's batches."""
+
+    indices: Sequence[int]
+    copies: int = 1  # how often each of these samples occurs in the step
+    scale: float = 1.0  # the weight of a sample, which is 0 for filler
+
+    @property
+    def weight(self) -> float:
+        """The weight of the mean loss over these samples."""
+        return len(self.indices) * self.scale / self.copies
+
+
+@dataclass(frozen=True)
+class StepBatches:
+    """An agent's micro-batches of one step."""
+
+    parts: tuple[MicroBatch, ...]
+    number: int | None = None  # of the step within its epoch, if known
+    samples_per_position: float = 1.0
+
+
+def split_step(indices: Sequence[int], num: int, min_samples: int = 1) -> StepBatches:
+    """Make a step of `num` micro-batches, regardless of the batches that the loader would form."""
+    parts = split_batch(indices, num, min_samples)
+    copies = sum(map(len, parts)) // len(indices)
+    return StepBatches(tuple(MicroBatch(part, copies) for part in parts))
 
 
 def split_batch(
@@ -56,7 +88,7 @@ class MicroBatchWeights:
         """Begin a new step."""
         self._weights, self.stated = [], None
 
-    def begin(self, num_samples: int) -> None:
+    def begin(self, num_samples: float) -> None:
         """Begin the next micro-batch."""
         if self._weights:
             self._scale(self._weights[-1] / num_samples)

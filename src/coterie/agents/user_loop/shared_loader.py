@@ -10,23 +10,24 @@ is expected to read only.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, SequentialSampler
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from coterie.agents.user_loop.loop import ScriptLoop, StartWorker
-from coterie.agents.user_loop.micro_batches import split_batch
+from coterie.agents.user_loop.micro_batches import NUM_FILLER, split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
 from coterie.agents.user_loop.proxies import LoaderProxy
+from coterie.agents.user_loop.read_ahead import Pace
 from coterie.errors import JobError
 from coterie.tasks.loss_weights import script_weight
 from coterie.tasks.passes import Streamed
 from coterie.tasks.samples import MapStyle, to_device
 
-NUM_DISCARDED = 2  # samples that do not count: one has no variance to normalize by
 ORDER_WARNING = (
     "The script iterated over the prepared loader without optimizer steps. It received every "
     "sample, but not in the order of the dataset. Put that loop inside `with torch.no_grad():` to "
@@ -70,13 +71,40 @@ class SharedLoader(LoaderProxy):
         self._first_sizes: dict[str, int] = {}  # in the first epoch
         self._trains_without_grad = False  # as a generator under no_grad that feeds the loop
         self._open: _Iteration | None = None  # the one that gave the latest batch, until it ends
+        self._latest: tuple[int | None, bool] = None, True
+
+    def keep_plain_batches(self) -> None:
+        """Accumulate as a loop without Coterie does, for frameworks that count batches themselves.
+
+        The last step of an epoch then has only the remaining batches, and every batch of a step
+        has the same weight unless the script calls `me.weigh`.
+        """
+        if self._loop.order is not None:
+            self._loop.order.keeps_plain_batches = True
+
+    @property
+    def batch_index(self) -> int | None:
+        """The index within its epoch of the batch that was yielded last, if it is known."""
+        return self._latest[0]
+
+    @property
+    def ends_step(self) -> bool:
+        """Whether the batch that was yielded last is the last one of its step."""
+        return self._latest[1]
+
+    @property
+    def ends_epoch(self) -> bool:
+        """Whether the batch that was yielded last is the last one of its epoch."""
+        return self.ends_step and self.batch_index is not None and self.batch_index + 1 >= len(self)
 
     def __iter__(self) -> Iterator[Any]:
+        num_ignored = self._loop.num_ignored_steps
         if self._open and self._loop.num_step_calls > self._open.num_earlier_step_calls:
             num_skipped = yield from self._read(self._plain_batches())
         elif torch.is_grad_enabled() or self._trains_without_grad:
             seen = yield from self._train(may_only_read=True)
-            num_skipped = None if seen is None else (yield from self._read_rest(seen))
+            has_trained = self._loop.num_ignored_steps > num_ignored
+            num_skipped = None if seen is None else (yield from self._read_rest(seen, has_trained))
         else:
             num_skipped = yield from self._read(self._plain_batches())
             self._trains_without_grad = num_skipped is not None
@@ -90,9 +118,10 @@ class SharedLoader(LoaderProxy):
         loop, seen = self._loop, list[Sequence[int]]()
         self._check_sizes()
         was_in_epoch, num_calls = loop.is_in_epoch, loop.num_step_calls
+        num_ignored = loop.num_ignored_steps
         loop.enter_epoch(self._start_worker)
         self._open = iteration = _Iteration(num_calls)
-        loop.is_peeking = True
+        loop.is_peeking = not (loop.reads_ahead and loop.is_in_step)
         self._fetcher.begin_epoch()
         try:
             while (indices := loop.next_batch()) is not None:
@@ -102,14 +131,12 @@ class SharedLoader(LoaderProxy):
                     yield self._training_batch(indices)
                 else:
                     loop.pass_over_batch()
-                if may_only_read and len(seen) == loop.accumulate and loop.is_only_reading:
+                is_early = may_only_read and len(seen) <= loop.accumulate + 1
+                if is_early and (loop.is_only_reading or loop.num_ignored_steps > num_ignored):
                     return seen
-            if not seen:
-                seen.append(range(min(NUM_DISCARDED, len(self._samples))))
-                with loop.discarding():
-                    yield self._fetch(seen[0])
-                    may_step_later = loop.has_run_backward and loop.accumulate > 1
-                if may_only_read and not may_step_later and loop.num_step_calls == num_calls:
+            if not seen and not (loop.reads_ahead and not loop.is_over):
+                seen.append(self._filler())
+                if not (yield from self._discard(seen[0])) and may_only_read:
                     return seen
             loop.is_peeking = False
             return None
@@ -122,23 +149,46 @@ class SharedLoader(LoaderProxy):
                 self._open = None
             loop.is_in_epoch = was_in_epoch and loop.num_step_calls == num_calls
 
-    def _read_rest(self, seen: list[Sequence[int]]) -> Generator[Any, None, int | None]:
-        """Yield the samples that were not seen, in as many batches as the loader has left."""
-        self._loop.undo_epoch()
-        num_train = len(self._samples)
+    def _filler(self) -> Sequence[int]:
+        order = self._loop.order
+        return order.filler() if order else range(min(NUM_FILLER, len(self._samples)))
+
+    def _discard(self, indices: Sequence[int]) -> Generator[Any, None, bool]:
+        """Yield a batch that does not count, and return whether the script seems to train."""
+        loop, num_calls = self._loop, self._loop.num_step_calls
+        self._latest = None, True
+        with loop.discarding():
+            yield self._fetch(indices)
+            may_step_later = loop.reads_ahead or (loop.has_run_backward and loop.accumulate > 1)
+        return may_step_later or loop.num_step_calls > num_calls
+
+    def _unseen_batches(self, seen: list[Sequence[int]]) -> Sequence[Sequence[int]]:
+        """Return the other samples, in about as many batches as the loader has left."""
+        order, num_train = self._loop.order, len(self._samples)
+        if order is not None and order.has_sampler:
+            counts = Counter(index for indices in seen for index in indices)
+            rests = (_without(batch, counts) for batch in order.latest_batches())
+            return [rest for rest in rests if rest]
         known = {index % num_train for indices in seen for index in indices}
         offset = seen[0][0] // num_train * num_train  # samples may be numbered through all epochs
-        is_ordered = isinstance(self._loader.sampler, SequentialSampler)
-        is_shuffled = not is_ordered and not isinstance(self._samples, Streamed)
-        order = torch.randperm(num_train).tolist() if is_shuffled else range(num_train)
-        rest = [offset + index for index in order if index not in known]
-        num_batches = max(1, min(len(self) - len(seen), len(rest) // NUM_DISCARDED))
-        batches = split_batch(rest, num_batches) if rest else ()
-        num_read = yield from self._read(self._fetch_all(batches))
+        is_shuffled = isinstance(self._loader.sampler, RandomSampler)
+        indices = torch.randperm(num_train).tolist() if is_shuffled else range(num_train)
+        rest = [offset + index for index in indices if index not in known]
+        rest = rest[: (self._loop.num_positions or num_train) - len(known)]
+        num_batches = max(1, min(len(self) - len(seen), len(rest) // NUM_FILLER))
+        return split_batch(rest, num_batches) if rest else ()
+
+    def _read_rest(
+        self, seen: list[Sequence[int]], has_trained: bool
+    ) -> Generator[Any, None, int | None]:
+        """Yield the samples that were not seen, unless the script has trained on the last batch."""
+        self._loop.undo_epoch()
+        batches = self._fetch_all(self._unseen_batches(seen))
+        num_read = -1 if has_trained else (yield from self._read(batches))
         if num_read is not None:
             self._loop.raise_if_step_was_missed()
             return len(seen) + num_read
-        if is_ordered:
+        if isinstance(self._loader.sampler, SequentialSampler):
             self._warn(ORDER_WARNING)
         return None
 
@@ -152,7 +202,7 @@ class SharedLoader(LoaderProxy):
         for number, batch in enumerate(batches):
             num_ignored, loop.is_reading = loop.num_ignored_steps, True
             try:
-                yield to_device(batch, self._device)
+                yield self._deliver(batch)
             finally:
                 loop.is_reading = False
             if loop.num_ignored_steps > num_ignored:
@@ -160,9 +210,11 @@ class SharedLoader(LoaderProxy):
         return None
 
     def _plain_batches(self) -> Iterable[Any]:
+        if (order := self._loop.order) is not None and order.has_sampler:
+            return self._fetch_all(list(order.latest_batches()))
         if self._samples is self._loader.dataset and not isinstance(self._samples, Streamed):
             return self._loader
-        num_train, size = len(self._samples), self._batch_size
+        num_train, size = self._loop.num_positions or len(self._samples), self._batch_size
         return self._fetch_all(
             [range(at, min(at + size, num_train)) for at in range(0, num_train, size)]
         )
@@ -171,17 +223,33 @@ class SharedLoader(LoaderProxy):
         return (fetch_batch(self._loader, indices, self._samples) for indices in batches)
 
     def _training_batch(self, indices: Sequence[int]) -> Any:
-        data = self._fetch(indices)
+        data, step = self._fetch(indices), self._loop.newest_step
+        assert step is not None
+        number = step.batches.number
+        index = None if number is None else number * self._loop.accumulate + step.num_given - 1
+        self._latest = index, step.is_all_given
         if (weight := script_weight(self._loop.model, data)) is not None:
-            self._loop.weigh(weight, is_inferred=True)
+            order = self._loop.order
+            if order and order.keeps_plain_batches and len(step.parts) > 1 and index is not None:
+                # Each batch is a mean over its own tokens, some of which other agents hold.
+                (whole,) = self._fetch_all([order.batch(step.data_epoch, index)])
+                weight *= order.batch_size / (script_weight(self._loop.model, whole) or 1.0)
+            step.infer_weight(weight)
         return data
 
     def _fetch(self, indices: Sequence[int]) -> Any:
-        return to_device(self._fetcher.fetch(indices), self._device)
+        return self._deliver(self._fetcher.fetch(indices))
+
+    def _deliver(self, batch: Any) -> Any:
+        batch = to_device(batch, self._device)
+        if self._loop.pace is Pace.UNKNOWN:
+            self._loop.tracer.note(batch)
+        return batch
 
     def _check_sizes(self) -> None:
         """Raise JobError if the dataset or the batch has been resized since the first epoch."""
-        batch_size = getattr(self._loader.batch_sampler, "batch_size", self._batch_size)
+        batcher: Any = self._loader.batch_sampler
+        batch_size = batcher.batch_size if self._loader.batch_size else self._batch_size
         sizes = {"length of the dataset": len(self._samples), "batch size": batch_size}
         self._first_sizes = self._first_sizes or {**sizes, "batch size": self._batch_size}
         for what, before in self._first_sizes.items():
@@ -190,9 +258,19 @@ class SharedLoader(LoaderProxy):
 
     @property
     def _batch_size(self) -> int:
-        assert self._loader.batch_size is not None
-        return self._loader.batch_size
+        return self._loader.batch_size or self._loop.batch_size // self._loop.accumulate
 
     def __len__(self) -> int:
         """Return the number of batches in an epoch, as on one machine."""
-        return math.ceil(len(self._samples) / self._batch_size)
+        return math.ceil((self._loop.num_positions or len(self._samples)) / self._batch_size)
+
+
+def _without(batch: Sequence[int], counts: Counter[int]) -> list[int]:
+    """Return a batch without the samples in `counts`, and subtract those from `counts`."""
+    rest = []
+    for index in batch:
+        if counts[index]:
+            counts[index] -= 1
+        else:
+            rest.append(index)
+    return rest

@@ -44,6 +44,10 @@ UNKNOWN_WARNING = (
     "over samples. If that number is a count, such as of tokens, pass it to me.weigh before "
     'loss.backward(). If it is a constant, pass reduction="sum" to me.prepare.'
 )
+COUNT_NOTICE = (
+    "The loss is a sum divided by a number that Coterie takes for the samples or tokens of the "
+    'step. If that number is a constant, pass reduction="sum" to me.prepare.'
+)
 TOO_MANY_TERMS_ERROR = (
     "The loss has too many terms for Coterie to find all of its sums over the batch. Pass "
     'reduction="sum" or reduction="mean" to me.prepare.'
@@ -359,6 +363,25 @@ class SummedLosses:
         self._reduction, self._sizes, self._warn = reduction, sizes or LoaderSizes(), warn
         # A term is judged once: later batches may have a size that makes a constant look like it.
         self._verdicts: dict[tuple[object, ...], _Judged] = {}
+        self._divides_by_count: bool | None = None  # decided by the first loss
+
+    def step_divisor(self, loss: Tensor, num_samples: int, num_step_samples: int) -> float | None:
+        """Return the count by which a script divides a summed loss, or None for other losses.
+
+        Scripts fetch all batches of a step first in order to count their samples or tokens.
+        """
+        if self._reduction != "auto" or self._divides_by_count is False:
+            return None
+        terms = find_terms(loss, num_samples)
+        divisors = {term.divisors for term in terms.sums}
+        found = divisors.pop() if len(divisors) == 1 and not terms.has_means else ()
+        divisor = found[0] if len(found) == 1 and _is_whole(found[0]) else None
+        if self._divides_by_count is None:
+            others = {None, num_samples, *self._sizes.constants}
+            self._divides_by_count = divisor == num_step_samples or divisor not in others
+            if self._divides_by_count:
+                self._warn(COUNT_NOTICE)
+        return divisor if self._divides_by_count else None
 
     @contextmanager
     def scaled(self, loss: Tensor, num_samples: int, factor: float) -> Iterator[bool]:

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.multi_optimizer import (
@@ -31,8 +31,6 @@ from coterie.errors import JobError
 from coterie.machine.torch_internals import uncompiled
 from coterie.tasks.passes import Streamed, as_map_style
 from coterie.tasks.samples import MapStyle, to_device
-
-SUPPORTED_SAMPLERS = (RandomSampler, SequentialSampler)
 
 
 @dataclass(frozen=True)
@@ -96,21 +94,14 @@ class PreparedObjects:
 
     def validated(self) -> PreparedObjects:
         """Return these objects, or raise JobError if agents cannot share the loader."""
-        sampler = self.loader.sampler
-        if self.is_stream and self.loader.batch_size is not None:
-            if isinstance(sampler, RandomSampler):
-                raise JobError("A stream cannot be shuffled by the loader. Use shuffle=False.")
-        elif self.loader.batch_size is None or not isinstance(sampler, SUPPORTED_SAMPLERS):
-            name = type(sampler if self.loader.batch_size else self.loader.batch_sampler).__name__
+        if self.loader.batch_sampler is None:
             raise JobError(
-                f"Agents cannot share a DataLoader that samples with {name}. Create it with "
-                "batch_size and shuffle only."
+                "Agents cannot divide the batches of a DataLoader with batch_size=None. Give it a "
+                "batch_size or a batch_sampler."
             )
-        elif getattr(sampler, "replacement", False) or len(sampler) != len(self.samples):
-            raise JobError(
-                "The loader's sampler skips or repeats samples, but agents train on each sample "
-                "once per epoch. Use shuffle=True instead."
-            )
+        is_ordered = self.loader.batch_size and isinstance(self.loader.sampler, SequentialSampler)
+        if self.is_stream and not (is_ordered or isinstance(self.loader.dataset, IterableDataset)):
+            raise JobError("A stream cannot be shuffled by the loader. Use shuffle=False.")
         return self
 
 

@@ -30,7 +30,7 @@ MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that r
 DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
-    *("every", "strategy", "batch", "parts", "least"),
+    *("every", "strategy", "batch", "parts", "least", "grid"),
 }
 
 
@@ -43,8 +43,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
     assert strategy is not None
     first_round = ledger.next_round
-    if run.job.script:
-        shares = absorb_single_samples(shares)  # a user's loop may not accept a single sample
+    shares = _script_shares(run, shares) if run.job.script else shares
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
@@ -70,6 +69,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         tells=_report_round(run, leased.first_round, leased.last_round),
         parts=leased.parts,
         least=min_samples,
+        grid=leased.grid,
         hands_out=not run.progress.edits_gradients,
     )
     membership.last_digest_s = run.now_s if block.digest else membership.last_digest_s
@@ -77,6 +77,15 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     run.outbox.log(events.Block(**block.model_dump(include=LOGGED_BLOCK_FIELDS)))
     run.send_to_group(block)
     return first_round
+
+
+def _script_shares(run: Run, planned: Mapping[str, int]) -> Mapping[str, int]:
+    """Return the shares for a user's loop, which may reject single samples or need stable rows."""
+    progress, members = run.progress, run.membership.members.values()
+    is_stable = any(member.ready and member.ready.stable_shares for member in members)
+    if not is_stable or progress.script_shares.keys() != planned.keys():
+        progress.script_shares = absorb_single_samples(planned)
+    return progress.script_shares
 
 
 def _block_size(run: Run) -> tuple[int, int]:
@@ -120,6 +129,10 @@ def _lease(
     if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
         log_ledger(run)
     batch, parts = common_batch(run), parts_for_shares(run, shares)
+    is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
+    follows_loader = run.job.script is not None and run.job.script.order == "loader"
+    if follows_loader and is_whole and batch is None and min_samples > 1:
+        return ledger.lease_batches(shares, num_steps, num_rounds, max_epochs(run))
     block = ledger.lease_rounds(
         shares, num_steps, num_rounds, max_epochs(run), batch, parts, min_samples
     )

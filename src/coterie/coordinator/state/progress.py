@@ -38,6 +38,8 @@ class TrainingProgress:
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
+        self.script_shares: dict[str, int] = {}  # of the newest block
+        self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients
         self.awaited_scripts: set[str] = set()  # members whose loops may start another epoch
         # Remote agents whose scripts have ended before the others.

@@ -40,7 +40,7 @@ class Run(BaseRun):
     membership: GroupMembership
 
     def __init__(self, job: Job, num_agents: int, resume: ResumeState | None = None) -> None:
-        super().__init__(job, num_agents)
+        super().__init__(_with_recorded_order(job, resume), num_agents)
         self.resume = resume
         requested = None if job.strategy == "auto" else parse(job.strategy)
         if job.deterministic and requested is not None:
@@ -256,6 +256,14 @@ class Run(BaseRun):
         for name in self.membership.group.members:
             if name in self.membership.members:
                 self.outbox.send(name, message)
+
+
+def _with_recorded_order(job: Job, resume: ResumeState | None) -> Job:
+    """Return the job with the sample order to which a checkpoint's positions refer."""
+    if job.script is None or resume is None:
+        return job
+    order = (resume.meta.get("job", {}).get("script") or {}).get("order", "shuffled")
+    return job.model_copy(update={"script": job.script.model_copy(update={"order": order})})
 
 
 def _do_optimizers_start_equal(resume: ResumeState | None) -> bool:

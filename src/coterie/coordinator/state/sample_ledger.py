@@ -10,6 +10,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 from typing import Any
 
 from coterie.leases import (
@@ -24,6 +25,8 @@ from coterie.leases import (
     merge_spans,
     min_round_members,
     num_to_take,
+    split_at_grid,
+    split_spans,
     split_spans_evenly,
     subtract_spans,
 )
@@ -38,6 +41,7 @@ class LeasedBlock:
     data_epoch: int
     spans: tuple[Span, ...]
     parts: tuple[EpochPart, ...] = ()  # set if agents own different tasks
+    grid: int = 0  # see `Lease`
 
 
 @dataclass(frozen=True)
@@ -63,7 +67,7 @@ _STORED_COUNTS = ("num_train", "committed", "next_round", "num_steps", "num_samp
 
 def _round_to_entry(number: int, issued: RoundLeases) -> dict[str, Any]:
     leases = {
-        m: {"spans": k.spans, "batch": k.batch, "laid": k.part_stops}
+        m: {"spans": k.spans, "batch": k.batch, "laid": k.part_stops, "grid": k.grid}
         for m, k in issued.leases.items()
     }
     return {"round": number, "data_epoch": issued.data_epoch, "leases": leases}
@@ -71,7 +75,7 @@ def _round_to_entry(number: int, issued: RoundLeases) -> dict[str, Any]:
 
 def _entry_to_round(entry: Mapping[str, Any]) -> tuple[int, RoundLeases]:
     leases = {
-        m: Lease(_to_spans(k["spans"]), k["batch"], tuple(k.get("laid", ())))
+        m: Lease(_to_spans(k["spans"]), k["batch"], tuple(k.get("laid", ())), k.get("grid", 0))
         for m, k in entry["leases"].items()
     }
     return entry["round"], RoundLeases(entry["data_epoch"], leases)
@@ -164,11 +168,29 @@ class SampleLedger:
         num = num_to_take(num_rounds * size, left, size, num_counted)
         spans, self.free[data_epoch] = split_spans_evenly(self.free[data_epoch], num, parts)
         rounds = cut_block(spans, shares, steps_per_sync, batch, parts, min_samples)
+        return replace(self._issue(data_epoch, spans, rounds), parts=parts)
+
+    def lease_batches(
+        self, shares: Mapping[str, int], steps_per_sync: int, num_rounds: int, max_epochs: float
+    ) -> LeasedBlock | None:
+        """Lease rounds like `lease_rounds`, but never mix samples of two of a loader's batches."""
+        data_epoch, grid = self.next_epoch, sum(shares.values())
+        if data_epoch not in self.free and data_epoch >= max_epochs:
+            return None
+        free = self.free.get(data_epoch, ((0, self.num_train),))
+        batches = islice(split_at_grid(free, grid), num_rounds * steps_per_sync)
+        spans, self.free[data_epoch] = split_spans(free, sum(map(count_positions, batches)))
+        rounds = cut_block(spans, shares, steps_per_sync, grid=grid)
+        return replace(self._issue(data_epoch, spans, rounds), grid=grid)
+
+    def _issue(
+        self, data_epoch: int, spans: tuple[Span, ...], rounds: Sequence[Mapping[str, Lease]]
+    ) -> LeasedBlock:
         first = self.next_round
         for offset, leases in enumerate(rounds):
             self.issued[first + offset] = RoundLeases(data_epoch, leases)
         self.next_round = first + len(rounds)
-        return LeasedBlock(first, self.next_round - 1, data_epoch, spans, parts)
+        return LeasedBlock(first, self.next_round - 1, data_epoch, spans)
 
     def reassign(self, block: LeasedBlock, rounds: Sequence[Mapping[str, Lease]]) -> LeasedBlock:
         """Replace the leases of an unsent block by ones with the same samples and sizes.
@@ -326,9 +348,9 @@ class SampleLedger:
         self.free[epoch] = subtract_spans(free, spans)
         parts = [EpochPart(part["stop"], part["shares"]) for part in event.get("parts", ())]
         self.partitioned_epochs |= {epoch} if parts else set()
-        min_samples = event.get("least", MIN_MEMBER_SAMPLES)
+        min_samples, grid = event.get("least", MIN_MEMBER_SAMPLES), event.get("grid", 0)
         rounds = cut_block(
-            spans, event["shares"], event["every"], event["batch"], parts, min_samples
+            spans, event["shares"], event["every"], event["batch"], parts, min_samples, grid
         )
         for number, leases in enumerate(rounds, start=event["first_round"]):
             self.issued[number] = RoundLeases(epoch, leases)

@@ -119,6 +119,7 @@ class TaskReady(WireMessage):
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
     sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
+    stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
 
 
 class JobRefused(WireMessage):
@@ -399,12 +400,15 @@ class Block(WireMessage):
     tells: int = 0  # the round after which all agents report, or 0 for the last
     parts: tuple[EpochPart, ...] = ()  # the owners of positions, if agents hold different data
     least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
+    grid: int = 0  # the positions of a step, if steps follow the batches of a script's loader
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
         """The leases of each round, by agent."""
-        return cut_block(self.spans, self.shares, self.every, self.batch, self.parts, self.least)
+        return cut_block(
+            self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
+        )
 
 
 class Evaluate(WireMessage):
@@ -450,6 +454,14 @@ class SharedValue(WireMessage):
     value: str  # as JSON
 
 
+class EpochOrder(WireMessage):
+    """A checksum of the batches that a script's sampler has formed, which must equal the others."""
+
+    kind: Literal["epoch-order"] = "epoch-order"
+    data_epoch: Count
+    digest: int
+
+
 class TrackersWanted(WireMessage):
     """The script has named experiment trackers in `coterie.join`."""
 
@@ -484,7 +496,7 @@ AgentMessage = Annotated[
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
-    | CodeRaised,
+    | CodeRaised | EpochOrder,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[

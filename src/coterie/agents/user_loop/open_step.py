@@ -1,0 +1,152 @@
+"""Tracks the micro-batches of one step, from the first fetch until the optimizer step.
+
+A script may fetch batches before it has trained on the earlier ones. They then wait in line, and
+each backward pass belongs to the oldest one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+import torch
+from torch import Tensor, nn
+
+from coterie.agents.user_loop.micro_batches import (
+    MIN_WEIGHT,
+    MicroBatch,
+    MicroBatchWeights,
+    StepBatches,
+)
+from coterie.agents.user_loop.proxies import GradientVersions, gradient_versions
+
+
+class OpenStep:
+    """A step whose first batch the script has received."""
+
+    def __init__(
+        self, data_epoch: int, batches: StepBatches, model: nn.Module, parameters: Sequence[Tensor]
+    ) -> None:
+        self.data_epoch, self.batches, self.parts = data_epoch, batches, batches.parts
+        self._model, self._parameters = model, parameters
+        self.num_given = self.num_begun = self.num_backward = 0
+        self.num_early_calls = 0  # of `optimizer.step`, before all batches were trained
+        self.num_turns = 0  # optimizers that have already stepped
+        self.has_queued = False  # whether a batch has waited in line
+        self.is_fetched_first = False  # whether all batches came before any backward pass
+        self.is_dropped = False  # whether the script has discarded the gradient
+        self.is_weight_stated = False  # by the script, for the current batch
+        self.current_weight = 0.0
+        self._inferred: dict[int, float] = {}  # weights of batches that wait
+        self._weights = MicroBatchWeights(self.gradients, len(self.parts))
+        self._versions: GradientVersions = []  # when the current batch began
+        self._muted = ExitStack()
+
+    @property
+    def current(self) -> MicroBatch:
+        """The batch to which the next backward pass belongs."""
+        return self.parts[self.num_begun - 1]
+
+    @property
+    def is_all_given(self) -> bool:
+        """Whether the script has fetched all batches of this step."""
+        return self.num_given == len(self.parts)
+
+    @property
+    def is_untouched(self) -> bool:
+        """Whether no backward pass has run on the current batch."""
+        return gradient_versions(self._parameters) == self._versions
+
+    @property
+    def num_trained(self) -> int:
+        """The number of batches that the script has trained on or passed over."""
+        return self.num_begun - self.is_untouched
+
+    @property
+    def has_finite_gradient(self) -> bool:
+        """Whether there is a gradient on which the script could step."""
+        gradients = [] if self.is_dropped else self.gradients()
+        return bool(gradients) and all(bool(g.isfinite().all()) for g in gradients)
+
+    def gradients(self) -> list[Tensor]:
+        """Return the gradients that exist."""
+        return [p.grad for p in self._parameters if p.grad is not None]
+
+    def give(self) -> Sequence[int]:
+        """Put the next batch in line, and return its samples."""
+        self.num_given += 1
+        return self.parts[self.num_given - 1].indices
+
+    def advance(self, may_wait: bool = False) -> None:
+        """Begin the next batch in line. With `may_wait`, only if the current one is trained."""
+        if self.num_begun == self.num_given:
+            return
+        if may_wait and self.num_begun and self.is_untouched:
+            self.has_queued = True
+            self.is_fetched_first = self.is_all_given and not self.num_backward
+            return
+        self.close()
+        self.num_begun, self.is_weight_stated = self.num_begun + 1, False
+        self.current_weight = self.current.weight
+        if not self.current.scale:
+            self._mute()
+        else:
+            self._weights.begin(self.current.weight)
+        if self.num_begun in self._inferred:
+            self.weigh(self._inferred[self.num_begun])
+        self._versions = gradient_versions(self._parameters)
+
+    def weigh(self, weight: float) -> None:
+        """Set the weight of the current batch."""
+        if self.current.scale:
+            self.current_weight = weight / self.current.copies
+            self._weights.state(self.current_weight)
+            self._versions = gradient_versions(self._parameters)
+
+    def infer_weight(self, weight: float) -> None:
+        """Set the weight of the batch that was given last."""
+        self._inferred[self.num_given] = weight
+        if self.num_begun == self.num_given:
+            self.weigh(weight)
+
+    @property
+    def has_stated_weight(self) -> bool:
+        """Whether the batches count by something other than their samples."""
+        return self._weights.stated is not None
+
+    @property
+    def weight(self) -> float:
+        """The total weight of this agent's batches."""
+        return self._weights.stated or math.fsum(part.weight for part in self.parts)
+
+    def finish(self, num_leased: int) -> float | None:
+        """Leave the mean gradient, and return its weight unless that is the leased samples."""
+        self._weights.finish()
+        if not self.has_stated_weight and math.isclose(self.weight, num_leased):
+            return None
+        return max(MIN_WEIGHT, self.weight)
+
+    def close(self) -> None:
+        """Undo the effects of a batch that does not count."""
+        self._muted.close()
+
+    def _mute(self) -> None:
+        for parameter in self._parameters:
+            if parameter.requires_grad:
+                hook = parameter.register_hook(_zeros)  # type: ignore[no-untyped-call]
+                self._muted.callback(hook.remove)
+        saved_buffers = [buffer.clone() for buffer in self._model.buffers()]
+        self._muted.callback(restore_buffers, self._model, saved_buffers)
+
+
+@torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
+def _zeros(gradient: Tensor) -> Tensor:
+    return torch.zeros_like(gradient)
+
+
+def restore_buffers(model: nn.Module, saved_buffers: Sequence[Tensor]) -> None:
+    """Copy saved values into a model's buffers, except into caches that have been resized."""
+    for buffer, saved in zip(model.buffers(), saved_buffers, strict=False):
+        if buffer.shape == saved.shape:
+            buffer.data.copy_(saved)
