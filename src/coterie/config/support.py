@@ -126,7 +126,31 @@ _SCRIPTS = _group(
         "A script trains the whole model, and need not report its loss.",
         "Choose another strategy, such as `diloco(32)`.",
     ),
+    Restriction(
+        "sharding",
+        "FSDP, DeepSpeed or other sharding",
+        "Each agent holds the script's whole model and optimizer.",
+        "Use `DistributedDataParallel` or the framework's default strategy.",
+    ),
+    Restriction(
+        "launcher",
+        "scripts that start their own ranks",
+        "Coterie starts one process for each agent.",
+        "Call the training function directly and read `RANK` and `WORLD_SIZE`, as for torchrun.",
+    ),
+    Restriction(
+        "collective",
+        "collectives other than barriers, broadcasts from rank 0 and reductions of metrics",
+        "Agents are not fixed ranks, so the result would cover only one agent.",
+        "Remove the call if it serves evaluation, since each agent evaluates all samples. If the "
+        "loss needs the whole batch, use `coterie.join()` and `me.gather`.",
+    ),
     _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
+) + _group(
+    "no-script",
+    "Jobs without a script",
+    lambda job: not job.script,
+    _setting("ranks", "It sets the world size of a script that was written for torchrun."),
 )
 
 _SINGLE_AGENT = _group(
@@ -154,6 +178,7 @@ _SEPARATE_TASKS = _group(
     "separate",
     "Separate tasks",
     lambda job: _task_kind(job) == "separate",
+    _setting("exact", "Each agent trains its own model, so there is no strategy to limit."),
     *(
         _setting(key, _NO_ROUNDS)
         for key in ("strategy", "baselines", "deterministic", "agents.spares", "agents.use_all")
@@ -227,6 +252,7 @@ _FEDERATIONS = _group(
     "Federated jobs",
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
+    _setting("exact", "Guests take local steps, which differ from training on one machine."),
     Restriction(
         "strategy",
         "strategies that do more than compress",

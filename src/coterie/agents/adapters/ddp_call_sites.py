@@ -1,0 +1,220 @@
+"""Reads from a DDP script's source what an all-reduced metric means.
+
+An agent's samples are not those of one rank. A total over samples can be added up all the same,
+but a mean stands for the mean of every rank. The number does not show which of the two it is. The
+script does, because it divides a sum of means by the world size.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+Place = tuple[str, int]  # a file and a line
+Stack = tuple[Place, ...]  # from the innermost call outwards
+_WORLD_SIZE = re.compile(r"world|nproc|\b(n|num)_?(gpu|rank|proc|replica|task|device)", re.I)
+_WHOLE = None  # in place of an element's index
+_Holders = dict[str, frozenset[int | None]]  # the elements that each variable is computed from
+
+
+@dataclass(frozen=True)
+class Usage:
+    """What a script does with the tensor of one all-reduce."""
+
+    averaged: frozenset[int | None]  # the elements that it divides by the world size
+    is_per_rank_total: bool  # whether it divides by the length of one rank's sampler
+    sources: frozenset[tuple[Place, str]]  # the variables that it comes from, with their function
+
+    def is_averaged(self, index: int) -> bool:
+        """Return whether the script divides this element by the world size."""
+        return bool(self.averaged & {index, _WHOLE})
+
+    def comes_from(self, loop: Stack) -> bool:
+        """Return whether the tensor is computed from something that this loop produces."""
+        return bool(self.sources & _written(loop))
+
+
+@functools.cache
+def usage_at(stack: Stack) -> Usage:
+    """Follow the tensor of an all-reduce through its function, and the callers that pass it."""
+    averaged, sources, is_per_rank = set[int | None](), set[tuple[Place, str]](), False
+    is_passed, returned = True, list[frozenset[int | None]]()
+    for file, line in stack:
+        function, statement = _locate((file, line))
+        if statement is None or not (is_passed or any(returned)):
+            break
+        given = _arguments(statement) if is_passed else set()
+        holders = dict.fromkeys(given, frozenset[int | None]({_WHOLE}))
+        _receive(statement, returned, holders)
+        nodes = list(_own_nodes(function))
+        _follow_forward([each for each in nodes if each.lineno > line], holders)
+        origins = _follow_backward([each for each in nodes if each.lineno < line], given)
+        for node, dividend, divisor in _divisions(nodes):
+            elements = _elements(dividend, holders)
+            if node.lineno <= line and _variables(dividend) & origins:
+                elements = elements or frozenset({_WHOLE})
+            averaged |= elements if _is_world_size(divisor, file) else set()
+            is_per_rank |= bool(elements) and "sampler" in ast.unparse(divisor)
+        sources |= {((file, getattr(function, "lineno", 0)), name) for name in origins}
+        is_passed = _is_helper(function, nodes, origins)
+        returned = _returned(nodes, holders)
+    return Usage(frozenset(averaged), is_per_rank, frozenset(sources))
+
+
+@functools.cache
+def _written(loop: Stack) -> frozenset[tuple[Place, str]]:
+    """Return the variables that a loop, or a statement that calls it, assigns or updates."""
+    found = set()
+    for file, line in loop:
+        function, statement = _locate((file, line))
+        for node in ast.walk(statement) if statement else ():
+            targets = [target for target, _ in _assignments(node)]
+            match node:
+                case ast.Call(func=ast.Attribute(owner, "update" | "append" | "add" | "add_")):
+                    targets.append(owner)
+            scope = file, getattr(function, "lineno", 0)
+            found |= {(scope, name) for target in targets for name in _variables(target)}
+    return frozenset(found)
+
+
+@functools.cache
+def _parse(file: str) -> ast.Module:
+    return ast.parse("".join(linecache.getlines(file)))
+
+
+def _locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
+    """Return the innermost function and statement at a line."""
+    tree, line = _parse(place[0]), place[1]
+    statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
+    around = [each for each in statements if each.lineno <= line <= (each.end_lineno or 0)]
+    functions = [tree, *(each for each in around if isinstance(each, ast.FunctionDef))]
+    return functions[-1], around[-1] if around else None
+
+
+def _own_nodes(function: ast.AST) -> Iterator[ast.stmt | ast.expr]:
+    for child in ast.iter_child_nodes(function):
+        if not isinstance(child, ast.FunctionDef | ast.ClassDef):
+            if isinstance(child, ast.stmt | ast.expr):
+                yield child
+            yield from _own_nodes(child)
+
+
+def _variables(node: ast.AST) -> set[str]:
+    """Return the variables whose values an expression uses, such as `loss` and `self.total`."""
+    match node:
+        case ast.Name("torch" | "dist" | "np") | ast.keyword("device" | "dtype" | "op" | "group"):
+            return set()
+        case ast.Name() | ast.Attribute(ast.Name("self" | "args")):
+            return {ast.unparse(node)}
+        case ast.Subscript(owner) | ast.Call(ast.Attribute(owner, "to" | "cuda")):
+            return _variables(owner)
+        case ast.Call(ast.Name(name), args, keywords):
+            return set() if name == "len" else set().union(*map(_variables, [*args, *keywords]))
+    return set().union(*map(_variables, ast.iter_child_nodes(node)))
+
+
+def _arguments(statement: ast.stmt) -> set[str]:
+    """Return the variables that a statement passes first to a function, or calls a method of."""
+    calls = [each for each in ast.walk(statement) if isinstance(each, ast.Call)]
+    return set().union(*(_variables([*c.args, *c.keywords, c.func][0]) for c in calls))
+
+
+def _assignments(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
+    match node:
+        case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):
+            yield from zip(targets, values, strict=False)
+        case ast.Assign(targets, value):
+            yield from ((target, value) for target in targets)
+        case ast.AugAssign(target, _, value) | ast.AnnAssign(target, _, ast.expr() as value):
+            yield target, value
+        case ast.For(target, ast.Tuple() | ast.List() as value):
+            yield target, value
+
+
+def _elements(node: ast.AST, holders: _Holders) -> frozenset[int | None]:
+    """Return the elements of the reduced tensor that an expression uses."""
+    match node:
+        case ast.Subscript(owner, ast.Constant(int(index))) if _WHOLE in _elements(owner, holders):
+            return frozenset({index})
+        case ast.Name() | ast.Attribute() if ast.unparse(node) in holders:
+            return holders[ast.unparse(node)]
+    return frozenset().union(*(_elements(each, holders) for each in ast.iter_child_nodes(node)))
+
+
+def _follow_forward(nodes: Sequence[ast.AST], holders: _Holders) -> None:
+    for target, value in (pair for node in nodes for pair in _assignments(node)):
+        elements = _elements(value, holders)
+        if isinstance(target, ast.Tuple) and _WHOLE in elements:
+            holders |= {ast.unparse(each): frozenset({at}) for at, each in enumerate(target.elts)}
+        elif elements and not isinstance(target, ast.Subscript):
+            holders |= dict.fromkeys(_variables(target), elements)
+
+
+def _follow_backward(nodes: Sequence[ast.AST], given: set[str]) -> set[str]:
+    origins, unexplained = set(given), set(given)
+    for node in reversed(nodes):
+        for target, value in _assignments(node):
+            if _variables(target) & unexplained:
+                if isinstance(node, ast.Assign) and not isinstance(target, ast.Subscript):
+                    unexplained -= _variables(target)
+                unexplained |= _variables(value)
+                origins |= unexplained
+    return origins
+
+
+def _is_helper(function: ast.AST, nodes: Sequence[ast.AST], origins: set[str]) -> bool:
+    """Return whether a function reduces a value of its caller, and does not compute it."""
+    if not isinstance(function, ast.FunctionDef) or not function.args.args:
+        return False
+    is_given = function.args.args[0].arg in {name.partition(".")[0] for name in origins}
+    loops = [each for each in nodes if isinstance(each, ast.For)]
+    return is_given and not any("loader" in ast.unparse(each.iter) for each in loops)
+
+
+def _returned(nodes: Sequence[ast.AST], holders: _Holders) -> list[frozenset[int | None]]:
+    """Return the elements in each value of a function's last return statement."""
+    values = [each.value for each in nodes if isinstance(each, ast.Return) and each.value][-1:]
+    return [_elements(part, holders) for each in values for part in getattr(each, "elts", [each])]
+
+
+def _receive(statement: ast.stmt, returned: list[frozenset[int | None]], holders: _Holders) -> None:
+    """Note the variables to which a caller assigns the returned values."""
+    for target, _ in _assignments(statement):
+        parts = target.elts if isinstance(target, ast.Tuple) else [target]
+        holders.update(zip(map(ast.unparse, parts), returned, strict=False))
+
+
+def _divisions(
+    nodes: Sequence[ast.stmt | ast.expr],
+) -> Iterator[tuple[ast.stmt | ast.expr, ast.expr, ast.expr]]:
+    for node in nodes:
+        match node:
+            case (
+                ast.BinOp(dividend, ast.Mult(), ast.BinOp(ast.Constant(), ast.Div(), divisor))
+                | ast.BinOp(dividend, ast.Div(), divisor)
+                | ast.AugAssign(dividend, ast.Div(), divisor)
+                | ast.Call(ast.Attribute(dividend, "div" | "div_"), [divisor])
+                | ast.Call(ast.Attribute(_, "div"), [dividend, divisor])
+                | ast.Call(ast.Attribute(dividend, "mul_"), [ast.BinOp(_, ast.Div(), divisor)])
+            ):
+                yield node, dividend, divisor
+
+
+def _is_world_size(divisor: ast.expr, file: str) -> bool:
+    return bool(_WORLD_SIZE.search(ast.unparse(divisor)) or _variables(divisor) & _aliases(file))
+
+
+@functools.cache
+def _aliases(file: str) -> set[str]:
+    """Return the variables of a file that are assigned the world size."""
+    pairs = (pair for node in ast.walk(_parse(file)) for pair in _assignments(node))
+    return {
+        ast.unparse(target)
+        for target, value in pairs
+        if re.search(r"get_world_size|WORLD_SIZE", ast.unparse(value))
+        and not any(isinstance(each, ast.BinOp) for each in ast.walk(value))
+    }

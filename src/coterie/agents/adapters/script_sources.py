@@ -1,0 +1,90 @@
+"""Reads the source of a script and of the modules beside it, before the script runs."""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Call:
+    """A call of an imported function, such as `torch.distributed.all_gather` at `train.py:12`."""
+
+    name: str
+    place: str
+
+
+def reachable_calls(script: Path) -> list[Call]:
+    """Return the calls of imported functions that the script may make.
+
+    Utility modules hold much unused code, so a function or class at the top of a module counts only
+    if it is decorated or other reachable code mentions its name.
+    """
+    trees = _read_modules(script)
+    aliases = {path: dict(_imports(tree)) for path, tree in trees.items()}
+    unused, pending = defaultdict(list), list[tuple[Path, ast.stmt]]()
+    for path, tree in trees.items():
+        for node in tree.body:
+            if isinstance(node, ast.FunctionDef | ast.ClassDef) and not _may_be_registered(node):
+                unused[node.name].append((path, node))
+            else:
+                pending.append((path, node))
+    calls = []
+    while pending:
+        path, statement = pending.pop(0)
+        for part in ast.walk(statement):
+            if isinstance(part, ast.Name | ast.Attribute):
+                name = _imported_name(part, aliases[path]) or ast.unparse(part)
+                if not name.startswith("torch."):
+                    pending += unused.pop(name.rpartition(".")[2], [])
+            elif isinstance(part, ast.Call) and (name := _imported_name(part.func, aliases[path])):
+                calls.append(Call(name, f"{path.name}:{part.lineno}"))
+    return calls
+
+
+def _may_be_registered(node: ast.FunctionDef | ast.ClassDef) -> bool:
+    return any(not ast.unparse(each).startswith("torch.") for each in node.decorator_list)
+
+
+def _imported_name(node: ast.expr, aliases: dict[str, str]) -> str:
+    if isinstance(node, ast.Attribute) and (owner := _imported_name(node.value, aliases)):
+        return f"{owner}.{node.attr}"
+    return aliases.get(node.id, "") if isinstance(node, ast.Name) else ""
+
+
+def _imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
+    """Yield each name that an import binds, with the full name that it stands for."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                package = alias.name.partition(".")[0]
+                yield package, package
+                yield alias.asname or alias.name, alias.name
+        elif isinstance(node, ast.ImportFrom):
+            prefix = "." * node.level + (f"{node.module}." if node.module else "")
+            yield from ((each.asname or each.name, prefix + each.name) for each in node.names)
+
+
+def _read_modules(script: Path) -> dict[Path, ast.Module]:
+    trees, pending = dict[Path, ast.Module](), [script]
+    while pending:
+        if (path := pending.pop().resolve()) in trees:
+            continue
+        try:
+            trees[path] = ast.parse(path.read_bytes())
+        except (OSError, SyntaxError, ValueError):  # Python reports it if the module is needed
+            continue
+        for _, name in _imports(trees[path]):
+            level = len(name) - len(name.lstrip("."))
+            roots = path.parents[level - 1 : level] if level else {script.parent, Path.cwd()}
+            pending += [file for root in roots for file in _module_files(root, name[level:])]
+    return trees
+
+
+def _module_files(folder: Path, name: str) -> Iterator[Path]:
+    for part in name.split("."):
+        yield from (folder / f"{part}.py", folder / part / "__init__.py")
+        folder /= part

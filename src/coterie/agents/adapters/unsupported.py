@@ -1,0 +1,93 @@
+"""Refuses scripts that agents cannot share, before they train."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any, NoReturn
+
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from coterie.agents.adapters.patching import AdaptedScript, Library, adapted_script
+from coterie.agents.adapters.script_sources import Call
+from coterie.config.support import unsupported
+from coterie.errors import JobError
+
+# The entry points of each module that would shard a model or start processes, and their row in the
+# table of restrictions.
+ENTRY_POINTS = {
+    "torch.distributed.fsdp": ("sharding", "FullyShardedDataParallel", "fully_shard"),
+    "torch.distributed.optim": ("sharding", "ZeroRedundancyOptimizer"),
+    "torch.distributed.device_mesh": ("sharding", "init_device_mesh"),
+    "deepspeed": ("sharding", "initialize", "init_distributed"),
+    "horovod.torch": ("launcher", "init"),
+}
+COLLECTIVES = (
+    *("all_gather", "all_gather_into_tensor", "all_gather_single", "all_gather_object"),
+    *("gather", "gather_object", "scatter", "scatter_object_list"),
+    *("reduce_scatter", "reduce_scatter_tensor", "all_to_all", "all_to_all_single"),
+    *("send", "recv", "isend", "irecv", "batch_isend_irecv"),
+    *("send_object_list", "recv_object_list"),
+)
+NOT_JOINED_ERROR = (
+    "The script calls {optimizer}.step() at {place} without having joined the run, so each agent "
+    "would train alone. Add `me = coterie.join()` and `model, optimizer, loader = "
+    "me.prepare(model, optimizer, loader)`, or train with transformers' Trainer, Accelerate, "
+    "Lightning's Trainer or DistributedDataParallel."
+)
+_LIBRARIES = ("coterie", "torch", "lightning", "pytorch_lightning", "contextlib", "runpy", "tqdm")
+
+
+def script_frames() -> Iterator[FrameType]:
+    """Yield the frames of the user's code on this thread's stack, from the innermost outwards."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "runpy":
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            yield frame
+        frame = frame.f_back
+
+
+def script_place() -> str:
+    """Return the file and line that the user's code has reached."""
+    places = (f"{Path(each.f_code.co_filename).name}:{each.f_lineno}" for each in script_frames())
+    return next(places, "an unknown line")
+
+
+def refuse(row: str, name: str, /, *_: object, **__: object) -> NoReturn:
+    """Raise JobError for something that the script uses at its current line."""
+    raise JobError(unsupported(f"script/{row}", f"`{name}` at {script_place()}"))
+
+
+def patch(module: ModuleType) -> None:
+    """Make the entry points of a module in `ENTRY_POINTS` raise JobError."""
+    row, *names = ENTRY_POINTS[module.__name__]
+    library = Library(module.__name__, (0, 0))
+    for name in names:
+        found: Callable[..., Any] | None = getattr(module, name, None)
+        owner, attribute = (found, "__init__") if isinstance(found, type) else (module, name)
+        library.patch(owner, attribute, partial(refuse, row, f"{module.__name__}.{name}"))
+
+
+def check_collectives(calls: Iterable[Call]) -> None:
+    """Raise JobError for an unsupported collective, which may otherwise run only after an epoch."""
+    for call in calls:
+        module, _, name = call.name.rpartition(".")
+        is_differentiable = module.startswith("torch.distributed.nn")
+        if is_differentiable or (module == "torch.distributed" and name in COLLECTIVES):
+            raise JobError(unsupported("script/collective", f"`{call.name}` at {call.place}"))
+
+
+def refusing_unshared_steps(script: AdaptedScript) -> AbstractContextManager[object]:
+    """Return a context in which an optimizer step raises JobError until the script is shared."""
+
+    def check(optimizer: Optimizer, *_: object) -> None:
+        if adapted_script() is script and script.me.things is None:
+            name = type(optimizer).__name__
+            raise JobError(NOT_JOINED_ERROR.format(optimizer=name, place=script_place()))
+
+    return register_optimizer_step_pre_hook(check)
