@@ -35,6 +35,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _request_trackers(run, name, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
+        case SharedValue(collected_in=(version, num_epochs)):
+            _collect_value(run, name, message, version, num_epochs)
         case SharedValue():
             _share_value(run, name, message)
         case ScriptEndedEarly():
@@ -83,6 +85,22 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         values[message.key] = message.value
         run.outbox.log(events.Agreed(key=message.key, value=message.value))
         run.send_to_group(message)
+
+
+def _collect_value(
+    run: Run, name: str, message: SharedValue, version: int, num_epochs: int
+) -> None:
+    """Respond with the values of all members, or with those so far if some may never be sent."""
+    membership, progress = run.membership, run.progress
+    is_intact = version == membership.group.version and not membership.is_aborted
+    has_passed = progress.num_script_epochs > num_epochs or progress.script_end_reason
+    awaited = membership.members.keys() & membership.group.members
+    responses = progress.collected_values.add(
+        message.key, name, message.value, awaited if is_intact and not has_passed else ()
+    )
+    for receiver, values in responses.items():
+        if receiver in membership.members:
+            run.outbox.send(receiver, message.model_copy(update={"value": values}))
 
 
 def _handle_epoch_started(run: Run, data_epoch: int) -> None:

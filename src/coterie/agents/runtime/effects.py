@@ -94,6 +94,7 @@ class ShareValue(WorkerEffect):
 
     key: str
     value: str
+    collected_in: tuple[int, int] | None = None  # see `SharedValue`
 
 
 @dataclass(frozen=True)

@@ -159,8 +159,9 @@ class AgentEffectExecutor:
                 return self._compute(run, is_limited=not isinstance(effect, effects.ComputeMetrics))
             case effects.AwaitUserLoop(run):
                 return run()
-            case effects.ShareValue(key, value):
-                return self._client.share_value(SharedValue(key=key, value=value))
+            case effects.ShareValue(key, value, when):
+                own = SharedValue(key=key, value=value, collected_in=when)
+                return self._client.share_value(own)
             case effects.CheckReachable(endpoints):
                 return dial(endpoints)
             case effects.AbandonCollective(handle):

@@ -197,6 +197,20 @@ class GroupAgent(ScriptAgent):
         agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
         return agreed
 
+    @property
+    def member(self) -> Worker | None:
+        """This agent's worker, once training has begun."""
+        return self._worker
+
+    def collect(self, key: str, value: T) -> list[T]:
+        """Return the values that the agents pass for this key. After a failure, some are missing."""
+        worker = self._worker
+        if worker is None or self.should_stop or len(worker.membership.members) < 2:
+            return [value]
+        when = worker.membership.version, self.loop.num_epochs
+        request = effects.ShareValue(f"collect {key}", json.dumps(value), when)
+        return list(json.loads(self._context.execute(request)))
+
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:
             raise JobError("Call me.prepare before me.epochs.")

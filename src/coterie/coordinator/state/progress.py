@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.checkpoint_writer import CheckpointData
@@ -46,6 +47,7 @@ class TrainingProgress:
         self.ended_guests: set[str] = set()
         self.finished_guests: set[str] = set()  # those of them that were told to leave
         self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
+        self.collected_values = CollectedValues()
         self.script_end_reason = ""  # once a loop has ended
 
     def commit_reports(self, reports: Iterable[RoundReport]) -> None:

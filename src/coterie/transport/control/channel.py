@@ -171,6 +171,8 @@ class ControlClient:
                 self._has_shared_value.wait_for(
                     lambda: own.key in self._shared_values or bool(self._stop_reason), REPEAT_S
                 )
+        if own.collected_in is not None:  # a script may collect values in every step
+            return self._shared_values.pop(own.key)
         return self._shared_values[own.key]
 
     def close(self) -> None:
