@@ -145,6 +145,24 @@ _SCRIPTS = _group(
         "Remove the call if it serves evaluation, since each agent evaluates all samples. If the "
         "loss needs the whole batch, use `coterie.join()` and `me.gather`.",
     ),
+    Restriction(
+        "world",
+        "a process group with its own rank or world size",
+        "Every agent is rank 0 of a world of `--ranks`.",
+        "Use rank 0, and pass the world size to `--ranks`.",
+    ),
+    Restriction(
+        "hook",
+        "DDP communication hooks",
+        "Coterie exchanges the gradients.",
+        "Remove the hook, and choose a `--strategy` that compresses.",
+    ),
+    Restriction(
+        "batch-sampler",
+        "custom batch samplers that divide samples among ranks",
+        "Coterie cannot join their batches into global batches.",
+        "Use `batch_size` and a `DistributedSampler`.",
+    ),
     _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
 ) + _group(
     "no-script",

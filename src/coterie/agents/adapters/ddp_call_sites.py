@@ -27,6 +27,7 @@ class Usage:
 
     averaged: frozenset[int | None]  # the elements that it divides by the world size
     is_per_rank_total: bool  # whether it divides by the length of one rank's sampler
+    divides_loss: bool
     sources: frozenset[tuple[Place, str]]  # the variables that it comes from, with their function
 
     def is_averaged(self, index: int) -> bool:
@@ -42,9 +43,9 @@ class Usage:
 def usage_at(stack: Stack) -> Usage:
     """Follow the tensor of an all-reduce through its function, and the callers that pass it."""
     averaged, sources, is_per_rank = set[int | None](), set[tuple[Place, str]](), False
-    is_passed, returned = True, list[frozenset[int | None]]()
+    is_passed, divides_loss, returned = True, False, list[frozenset[int | None]]()
     for file, line in stack:
-        function, statement = _locate((file, line))
+        function, statement = locate((file, line))
         if statement is None or not (is_passed or any(returned)):
             break
         given = _arguments(statement) if is_passed else set()
@@ -59,10 +60,11 @@ def usage_at(stack: Stack) -> Usage:
                 elements = elements or frozenset({_WHOLE})
             averaged |= elements if _is_world_size(divisor, file) else set()
             is_per_rank |= bool(elements) and "sampler" in ast.unparse(divisor)
+        divides_loss |= _divides_loss([each for each in nodes if each.lineno > line], holders)
         sources |= {((file, getattr(function, "lineno", 0)), name) for name in origins}
         is_passed = _is_helper(function, nodes, origins)
         returned = _returned(nodes, holders)
-    return Usage(frozenset(averaged), is_per_rank, frozenset(sources))
+    return Usage(frozenset(averaged), is_per_rank, divides_loss, frozenset(sources))
 
 
 @functools.cache
@@ -70,7 +72,7 @@ def _written(loop: Stack) -> frozenset[tuple[Place, str]]:
     """Return the variables that a loop, or a statement that calls it, assigns or updates."""
     found = set()
     for file, line in loop:
-        function, statement = _locate((file, line))
+        function, statement = locate((file, line))
         for node in ast.walk(statement) if statement else ():
             targets = [target for target, _ in _assignments(node)]
             match node:
@@ -82,13 +84,13 @@ def _written(loop: Stack) -> frozenset[tuple[Place, str]]:
 
 
 @functools.cache
-def _parse(file: str) -> ast.Module:
+def parse_file(file: str) -> ast.Module:
     return ast.parse("".join(linecache.getlines(file)))
 
 
-def _locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
+def locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
     """Return the innermost function and statement at a line."""
-    tree, line = _parse(place[0]), place[1]
+    tree, line = parse_file(place[0]), place[1]
     statements = (each for each in ast.walk(tree) if isinstance(each, ast.stmt))
     around = [each for each in statements if each.lineno <= line <= (each.end_lineno or 0)]
     functions = [tree, *(each for each in around if isinstance(each, ast.FunctionDef))]
@@ -204,6 +206,17 @@ def _divisions(
                 yield node, dividend, divisor
 
 
+def _divides_loss(nodes: Sequence[ast.stmt | ast.expr], holders: _Holders) -> bool:
+    """Return whether a loss is divided by the reduced tensor before its backward pass."""
+    for call in nodes:
+        if isinstance(call, ast.Attribute) and call.attr == "backward":
+            earlier = [each for each in nodes if each.lineno <= call.lineno]
+            terms = _follow_backward(earlier, _variables(call))
+            divisors = (divisor for _, _, divisor in _divisions(earlier))
+            return any(_variables(each) & terms and _elements(each, holders) for each in divisors)
+    return False
+
+
 def _is_world_size(divisor: ast.expr, file: str) -> bool:
     return bool(_WORLD_SIZE.search(ast.unparse(divisor)) or _variables(divisor) & _aliases(file))
 
@@ -211,7 +224,7 @@ def _is_world_size(divisor: ast.expr, file: str) -> bool:
 @functools.cache
 def _aliases(file: str) -> set[str]:
     """Return the variables of a file that are assigned the world size."""
-    pairs = (pair for node in ast.walk(_parse(file)) for pair in _assignments(node))
+    pairs = (pair for node in ast.walk(parse_file(file)) for pair in _assignments(node))
     return {
         ast.unparse(target)
         for target, value in pairs

@@ -36,7 +36,10 @@ COLLECTIVES = (
 )
 NOT_JOINED_ERROR = (
     "The script calls {optimizer}.step() at {place} without having joined the run, so each agent "
-    "would train alone. Add `me = coterie.join()` and `model, optimizer, loader = "
+    "would train alone. {remedy}"
+)
+JOIN_REMEDY = (
+    "Add `me = coterie.join()` and `model, optimizer, loader = "
     "me.prepare(model, optimizer, loader)`, or train with transformers' Trainer, Accelerate, "
     "Lightning's Trainer or DistributedDataParallel."
 )
@@ -82,12 +85,12 @@ def check_collectives(calls: Iterable[Call]) -> None:
             raise JobError(unsupported("script/collective", f"`{call.name}` at {call.place}"))
 
 
-def refusing_unshared_steps(script: AdaptedScript) -> AbstractContextManager[object]:
+def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractContextManager[object]:
     """Return a context in which an optimizer step raises JobError until the script is shared."""
 
     def check(optimizer: Optimizer, *_: object) -> None:
         if adapted_script() is script and script.me.things is None:
             name = type(optimizer).__name__
-            raise JobError(NOT_JOINED_ERROR.format(optimizer=name, place=script_place()))
+            raise JobError(NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy))
 
     return register_optimizer_step_pre_hook(check)
