@@ -229,7 +229,9 @@ class LocalModel(DistributedDataParallel):
         refuse("hook", "register_comm_hook")
 
 
-def _wrap_model(world: _World, _: Original, ddp: Any, module: nn.Module, *_a: Any, **_o: Any) -> None:
+def _wrap_model(
+    world: _World, _: Original, ddp: Any, module: nn.Module, *_a: Any, **_o: Any
+) -> None:
     kind = type(ddp)
     is_plain = kind is DistributedDataParallel
     ddp.__class__ = LocalModel if is_plain else type(kind.__name__, (kind, LocalModel), {})

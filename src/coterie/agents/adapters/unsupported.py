@@ -91,6 +91,8 @@ def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractConte
     def check(optimizer: Optimizer, *_: object) -> None:
         if adapted_script() is script and script.me.things is None:
             name = type(optimizer).__name__
-            raise JobError(NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy))
+            raise JobError(
+                NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy)
+            )
 
     return register_optimizer_step_pre_hook(check)

@@ -207,7 +207,10 @@ class GroupAgent(ScriptAgent):
         worker = self._worker
         if worker is None or self.should_stop or len(worker.membership.members) < 2:
             return [value]
-        when = worker.membership.version, self.loop.num_epochs
+        num_epochs = self.loop.num_epochs
+        if not self.restores_loop:  # the framework's epochs need not be those of the run
+            num_epochs = getattr(self.loop.request, "data_epoch", 0) + 1
+        when = worker.membership.version, num_epochs
         request = effects.ShareValue(f"collect {key}", json.dumps(value), when)
         return list(json.loads(self._context.execute(request)))
 

@@ -94,7 +94,7 @@ def _execute_script(job: Job, agent: ScriptAgent) -> None:
         with (
             _as_main(path, script.args),
             repeatable(job.deterministic),
-            adapters_installed(agent),
+            adapters_installed(agent, path, job.num_ranks),
         ):
             runpy.run_path(str(path), run_name="__main__")
     except SystemExit as end:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.base_run import Outbox
+from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks
