@@ -54,7 +54,7 @@ from coterie.training.sample_order import (
     shuffle_fingerprint,
 )
 from coterie.training.serialization import check_weights, copy_to_cpu
-from coterie.training.user_loop import UserLoop
+from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
 from coterie.types import Batch, Layout
@@ -74,6 +74,7 @@ class LearnerSetup:
     batch: int | None = None  # samples of a step over all agents
     until: Mapping[str, float] = field(default_factory=dict)  # the limits of the job
     data_fingerprint: DataFingerprint | None = None  # for agents to compare
+    count_round: CountRound | None = None  # set if a framework counts the steps on every agent
     stable_shares: bool = False  # whether the user's loop needs the same rows of every batch
 
 
@@ -146,6 +147,7 @@ class ModelLearner:
             signature=describe_data(self.task),
             data=self.setup.data_fingerprint,
             sample_costs=self.sample_costs,
+            counts_steps=self.setup.count_round is not None,
             stable_shares=self.setup.stable_shares,
         )
 

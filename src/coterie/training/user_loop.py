@@ -15,6 +15,8 @@ from coterie.leases import Lease, clip_spans, cut_round
 
 # Expected samples of this step and of later ones; computed only where batches are prefetched.
 UpcomingBatches = Callable[[], Sequence[Sequence[int]]]
+# Receives the number of a round that begins, the name of this agent, and the leases of all agents.
+CountRound = Callable[[int, str, Mapping[str, Lease]], None]
 
 
 @dataclass(frozen=True)

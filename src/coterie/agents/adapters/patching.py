@@ -79,6 +79,10 @@ class Library:
 
         setattr(owner, name, found.getter(patched) if isinstance(found, property) else patched)
 
+    def expect(self, owner: Any, *names: str) -> None:
+        """Note which of these attributes, which the adapter uses, are missing."""
+        self._missing += [f"{owner.__name__}.{name}" for name in names if not hasattr(owner, name)]
+
     def require_supported(self) -> None:
         """Raise JobError unless the adapter supports the version that the script has imported."""
         version = str(sys.modules[self.name].__version__)

@@ -124,6 +124,8 @@ def begin_round(
         has_grid = any(other.grid for other in leases.values())
         user_loop.round_plan = RoundPlan(member.name, leases) if has_grid else None
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
+    if (count_round := member.learner.setup.count_round) is not None:
+        count_round(round_number, member.name, leases)
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
     work.shares, work.batches = member.shares(leases), batches

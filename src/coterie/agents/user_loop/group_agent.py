@@ -48,6 +48,7 @@ from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_out_of_memory
 from coterie.runs.best_weights import BestScore
 from coterie.training.learner import ModelLearner
+from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
     DataWarning,
@@ -104,6 +105,7 @@ class GroupAgent(ScriptAgent):
         self._scores = GroupScores(context.job.best, context.execute)
         self._seeds = ScriptSeeds(context.job.seed, self.name)
         self._fingerprint: DataFingerprint | None = None
+        self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
         self._collectives: StepCollectives | None = None
 
@@ -329,6 +331,20 @@ class GroupAgent(ScriptAgent):
             replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
         return replacements
 
+    def use_loop(self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound) -> None:
+        """Train with an adapter's loop, which divides the batches and counts the steps itself."""
+        self.things, self._loop, self._count_round = prepared, loop, count_round
+        self.shares_schedulers = self.restores_loop = False
+        take_over_clipping(loop.take_over_clip)
+        self._seeds.separate()
+        self._fingerprint = take_fingerprint(prepared.samples)
+
+    def report_inexact(self, problem: str) -> None:
+        """Warn that the result differs from that of one machine, or raise JobError if it must not."""
+        if self._context.job.exact:
+            raise JobError(f"{problem} To accept the difference, run without --exact.")
+        self.warn(problem)
+
     def _batch_order(self, prepared: PreparedObjects, accumulate: int) -> BatchOrder | None:
         """Return the loader's own order, or None if this run shuffles all samples."""
         job = self._context.job
@@ -364,6 +380,9 @@ class GroupAgent(ScriptAgent):
             self._share_scheduler(scheduler).take_over()
         with fork_random_state():
             setup = setup_from_script(context.job.name, self.things, loop, context.job.seed)
+            if self._count_round is not None:  # the framework has chosen the device
+                device = next(loop.model.parameters()).device.type
+                setup = replace(setup, count_round=self._count_round, device=device)
             learner = ModelLearner(replace(setup, data_fingerprint=self._fingerprint))
         if self.things.schedulers:
             learner.scheduler = cast(LRScheduler, self._schedules)

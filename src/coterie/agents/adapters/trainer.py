@@ -1,0 +1,118 @@
+"""Patches `transformers.Trainer`, and with it the trainers that derive from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+from coterie.agents.adapters.accelerate_training import AcceleratorUse
+from coterie.agents.adapters.patching import AdaptedScript, Library
+from coterie.agents.adapters.trainer_loop import REPLACED, TrainerLoop
+from coterie.errors import JobError
+
+Original = Callable[..., Any]
+TRANSFORMERS = Library("transformers", (5, 0))
+UNSUPPORTED_ARGUMENTS = {
+    "fsdp": "every agent holds the whole model",
+    "deepspeed": "every agent holds the whole model",
+    "parallelism_config": "every agent holds the whole model",
+    "auto_find_batch_size": "agents would choose different batch sizes",
+    "enable_jit_checkpoint": "Coterie handles termination signals itself",
+}
+# Their losses compare the samples of a batch, or they generate samples for several steps at once.
+UNSUPPORTED_TRAINERS = {
+    *("GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer"),
+    *("KTOTrainer", "BCOTrainer", "DistillationTrainer", "SentenceTransformerTrainer"),
+}
+
+
+def patch_arguments(module: ModuleType) -> None:
+    """Patch `transformers.training_args`."""
+    TRANSFORMERS.patch(module.TrainingArguments, "__post_init__", _check_arguments)
+    TRANSFORMERS.patch(module.TrainingArguments, "should_save", _is_main)
+
+
+def patch(module: ModuleType) -> None:
+    """Patch `transformers.trainer`."""
+    TRANSFORMERS.patch(module.Trainer, "__init__", _init)
+    TRANSFORMERS.patch(module.Trainer, "train", _train)
+    TRANSFORMERS.patch(module.Trainer, "save_model", _save_model)
+    TRANSFORMERS.patch(module.Trainer, "is_world_process_zero", _is_main)
+    TRANSFORMERS.patch(module.Trainer, "is_local_process_zero", _is_main)
+    TRANSFORMERS.patch(module.CallbackHandler, "call_event", _call_event)
+    TRANSFORMERS.expect(module.Trainer, *REPLACED, "set_initial_training_values", "_prepare_inputs")
+
+
+def _is_main(script: AdaptedScript, *_: object) -> bool:
+    return script.state(AcceleratorUse).is_main
+
+
+def _check_arguments(script: AdaptedScript, post_init: Original, self: Any) -> None:
+    for name, reason in UNSUPPORTED_ARGUMENTS.items():
+        if getattr(self, name, None):
+            raise JobError(
+                f"Coterie does not support `{name}`, because {reason}. Remove it from "
+                f"{type(self).__name__}."
+            )
+    post_init(self)
+
+
+def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **options: Any) -> None:
+    TRANSFORMERS.require_supported()
+    if any(kind.__name__ in UNSUPPORTED_TRAINERS for kind in type(self).__mro__):
+        raise JobError(
+            f"Coterie does not support {type(self).__name__}, because it needs whole batches on "
+            "one agent. Run this script without Coterie."
+        )
+    init(self, *args, **options)
+
+
+def _train(script: AdaptedScript, train: Original, self: Any, *args: Any, **options: Any) -> Any:
+    _check_trainer(self)
+    script.state(AcceleratorUse).training = loop = TrainerLoop(script.me, self)
+    with loop.attached():
+        return train(self, *args, **options)
+
+
+def _check_trainer(trainer: Any) -> None:
+    optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
+    if optimizer.endswith(("lomo", "layerwise")):
+        raise JobError(
+            f"The optimizer {optimizer} steps during the backward pass, before agents can combine "
+            "their gradients. Choose another `optim`."
+        )
+    if trainer.hp_search_backend is not None:
+        raise JobError(
+            "Coterie does not support Trainer.hyperparameter_search. Start one run for each trial."
+        )
+    if trainer.args.n_gpu > 1:
+        raise JobError(
+            "This agent sees several GPUs, for which Trainer would multiply the batch size. Start "
+            "one agent for each GPU, or set CUDA_VISIBLE_DEVICES."
+        )
+
+
+def _save_model(script: AdaptedScript, save: Original, *args: Any, **options: Any) -> None:
+    use = script.state(AcceleratorUse)
+
+    def write() -> None:
+        if isinstance(use.training, TrainerLoop):
+            use.training.require_best_weights()
+        save(*args, **options)
+
+    if use.steps is not None:
+        use.steps.write_once("model", write)
+    else:
+        write()
+
+
+def _call_event(
+    script: AdaptedScript, call: Original, self: Any, event: str, *args: Any, **options: Any
+) -> Any:
+    loop = script.state(AcceleratorUse).training
+    deliver = partial(call, self, event, *args, **options)
+    if isinstance(loop, TrainerLoop) and self is loop.trainer.callback_handler:
+        return loop.send_event(event, deliver, options.get("metrics"))
+    return deliver()

@@ -1,0 +1,285 @@
+"""Supplies the loop of `transformers.Trainer` with this agent's part of each step.
+
+The methods are replaced on the instance, so that they also enclose those of a subclass.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import os
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from coterie.agents.adapters.shared_steps import SharedSteps
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from coterie.agents.adapters.accelerate_training import AcceleratedTraining
+from coterie.agents.adapters.script_batches import Items, ScriptBatches
+from coterie.agents.adapters.step_gradient import Part
+from coterie.agents.adapters.trainer_callbacks import Reporters, TrainerProgress, as_plain, may_decide_alone
+from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.errors import CheckpointError, JobError
+from coterie.machine.torch_device import fork_random_state
+from coterie.tasks.samples import to_device
+
+Original = Callable[..., Any]
+REPLACED = (
+    *("get_batch_samples", "training_step", "log"),
+    *("_save_checkpoint", "_load_best_model", "_load_rng_state"),
+)
+DECISIONS = tuple(
+    f"should_{action}" for action in ("training_stop", "epoch_stop", "save", "evaluate", "log")
+)
+UNEVEN_STREAM_PROBLEM = (
+    "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
+    "single machine. Give the dataset a length, or lower max_steps."
+)
+
+
+@dataclass
+class LoggedLosses:
+    """The training loss of all agents, which they exchange only when the Trainer logs."""
+
+    logged_step: int = 0
+    total: float = 0.0  # of the logged steps
+    num_steps: int = 0
+    own_sum: float = 0.0  # since the last log, weighted
+    own_weight: float = 0.0
+
+    def add(self, loss: float, weight: float) -> None:
+        """Add this agent's loss of a step."""
+        if math.isfinite(loss):
+            self.own_sum += loss * weight
+            self.own_weight += weight
+
+    def recent(self, steps: SharedSteps) -> float:
+        """Return the mean loss since the last call."""
+        pairs = steps.collect("loss", (self.own_sum, self.own_weight))
+        mean = sum(loss for loss, _ in pairs) / (sum(weight for _, weight in pairs) or 1.0)
+        self.total += mean * (steps.number - self.logged_step)
+        self.num_steps += steps.number - self.logged_step
+        self.logged_step, self.own_sum, self.own_weight = steps.number, 0.0, 0.0
+        return mean
+
+    def overall(self, steps: SharedSteps) -> float:
+        """Return the mean loss of all steps."""
+        if steps.number > self.logged_step:
+            self.recent(steps)
+        return self.total / max(1, self.num_steps)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**vars(self), "own_sum": 0.0, "own_weight": 0.0}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+class TrainerLoop(AcceleratedTraining):
+    """One call of `Trainer.train`."""
+
+    framework = "transformers.Trainer"
+
+    def __init__(self, me: GroupAgent, trainer: Any) -> None:
+        super().__init__(me, trainer.accelerator)
+        self.trainer, self._reporters = trainer, Reporters(trainer.callback_handler)
+        self._count_targets = trainer.get_batch_samples
+        self._iterator: object = None  # the Trainer's own, which is never advanced
+        self._batches: list[Items] = []  # of the open step
+        self._parts = deque[Part]()
+        self._divides_by_targets: bool | None = None  # None until a batch has shown it
+        self._losses = LoggedLosses()
+        self._missing_checkpoint = ""  # the best checkpoint, if this machine does not have it
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Replace the Trainer's methods within this block."""
+        attributes = vars(self.trainer)
+        earlier = {name: attributes[name] for name in REPLACED if name in attributes}
+        for name in REPLACED:
+            attributes[name] = partial(getattr(self, name), getattr(self.trainer, name))
+        try:
+            yield
+        finally:
+            for name in REPLACED:
+                del attributes[name]
+            attributes.update(earlier)
+
+    # -- steps ------------------------------------------------------------------------------------
+
+    def get_batch_samples(
+        self, _: Original, epoch_iterator: object, num_batches: int, device: object
+    ) -> tuple[list[Any], Any]:
+        """Return this agent's part of each batch of the next step, and its number of targets."""
+        if epoch_iterator is not self._iterator:
+            self._iterator = epoch_iterator
+            self._begin_epoch()
+        if not self.steps.batches.peek(1):
+            return [], None
+        if self.steps.is_open:
+            self.me.report_inexact(UNEVEN_STREAM_PROBLEM)
+        elif not self.steps.begin_step():
+            self.trainer.control.should_training_stop = True
+            return [], None
+        self._batches = self.steps.batches.take(num_batches)
+        return self._divide()
+
+    def training_step(self, train: Original, model: Any, inputs: Any, num_items: Any) -> Any:
+        """Train on a part, or return at once if this agent has no samples of the batch."""
+        self.part = self._parts.popleft()
+        if self.part.own:
+            return train(model, inputs, num_items)
+        model.train()
+        return torch.zeros((), device=self.trainer.args.device)
+
+    def step(self) -> None:
+        trainer, steps = self.trainer, self.steps
+        share = steps.share
+        while not self.submit():
+            steps.begin_step()
+            share, (samples, num_items) = steps.share, self._divide()
+            for inputs in samples:
+                trainer.training_step(trainer.model_wrapped, inputs, num_items)
+            max_norm = trainer.args.max_grad_norm if trainer.args.max_grad_norm > 0 else math.inf
+            self.accelerator.clip_grad_norm_(trainer.model.parameters(), max_norm)
+        if share is not None:
+            weight = share.fraction if steps.gradient.weight is None else steps.gradient.weight
+            self._losses.add(float(steps.gradient.loss), weight)
+
+    def _begin_epoch(self) -> None:
+        if self.has_begun:
+            self.steps.begin_epoch()
+            return
+        trainer, loader = self.trainer, self.trainer.callback_handler.train_dataloader
+        if not isinstance(loader, DataLoader):
+            raise JobError(
+                f"get_train_dataloader returns a {type(loader).__name__}, whose batches agents "
+                "cannot divide. Return a DataLoader."
+            )
+        step, accumulate = trainer.state.global_step, trainer.args.gradient_accumulation_steps
+        steps_per_epoch = trainer.set_initial_training_values(trainer.args, loader)[1]
+        num_skipped = 0 if trainer.args.ignore_data_skip else step % steps_per_epoch * accumulate
+        batches = ScriptBatches(loader)
+        batches.begin_epoch(step, num_skipped)
+        self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
+        self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
+        self._losses.logged_step = step
+
+    def _divide(self) -> tuple[list[Any], Any]:
+        parts = self.steps.divide(self._batches)
+        samples, num_items = self._with_targets([part for part in parts if part.own])
+        if self.steps.share is not None and self._divides_by_targets is None:
+            self._divides_by_targets = self._probe_loss()
+        if self._divides_by_targets:
+            self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
+            parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
+        self._parts, own = deque(parts), iter(samples)
+        nothing = {getattr(self.trainer.model, "main_input_name", "input_ids"): torch.empty(0)}
+        return [next(own) if part.own else nothing for part in parts], num_items
+
+    def _with_targets(self, parts: list[Part]) -> Any:
+        device = self.trainer.args.device
+        samples = (to_device(copy.copy(part.data), device) for part in parts)
+        return self._count_targets(samples, len(parts), device)
+
+    def _probe_loss(self) -> bool | None:
+        """Return whether the loss is divided by `num_items_in_batch`, or None if no sample tells.
+
+        Many models and subclasses accept that argument and ignore it.
+        """
+        for batch, sample in ((batch, sample) for batch in self._batches for sample in batch):
+            (inputs,), num_items = self._with_targets([self.steps.part(batch, [sample])])
+            if num_items is None:
+                return False
+            loss = self._loss(inputs, num_items) if num_items else 0.0
+            if loss and math.isfinite(loss):
+                return self._loss(inputs, 2 * num_items) / loss < 0.75
+        return None
+
+    def _loss(self, inputs: Any, num_items: Any) -> float:
+        trainer, model = self.trainer, self.trainer.model_wrapped
+        trainer.current_gradient_accumulation_steps = len(self._batches)
+        buffers = [(b, b.clone()) for b in model.buffers()] if self.steps.has_batch_norm else []
+        with fork_random_state(), trainer.compute_loss_context_manager():
+            inputs = trainer._prepare_inputs(copy.copy(inputs))
+            loss: Tensor = trainer.compute_loss(model.train(), inputs, num_items_in_batch=num_items)
+        for buffer, saved in buffers:
+            buffer.data.copy_(saved)
+        return float(loss.detach())
+
+    # -- events, logs and checkpoints -------------------------------------------------------------
+
+    def send_event(self, event: str, deliver: Callable[[], Any], metrics: Any) -> Any:
+        """Deliver an event to the callbacks, so that all agents make the same decisions."""
+        if not self.has_begun:
+            return self._reporters.send(deliver, None)
+        steps, state = self.steps, self.trainer.state
+        is_first = steps.is_first and not steps.is_catching_up
+        state.is_world_process_zero = state.is_local_process_zero = is_first
+        if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:
+            numbers = {name: value for name, value in metrics.items() if isinstance(value, Real)}
+            metrics.update(steps.agree("metrics", json.loads(json.dumps(numbers, default=as_plain))))
+        control = self._reporters.send(deliver, is_first)
+        if steps.is_catching_up:
+            vars(control).update(dict.fromkeys(DECISIONS, False))
+            control.should_training_stop = state.global_step >= state.max_steps
+        elif may_decide_alone(self.trainer.callback_handler.callbacks, event):
+            own = is_first, [bool(getattr(control, name)) for name in DECISIONS]
+            vars(control).update(zip(DECISIONS, max(steps.collect(event, own))[1], strict=True))
+        return control
+
+    def log(self, log: Original, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+        """Log the loss of all agents in place of this agent's own."""
+        if self.has_begun and "train_runtime" in logs:
+            self.steps.catch_up()  # in case the run had no step left for this agent
+            logs["train_loss"] = self._losses.overall(self.steps)
+        elif self.has_begun and {"loss", "learning_rate"} <= logs.keys():
+            logs["loss"] = self._losses.recent(self.steps)
+        log(logs, *args, **options)
+
+    def _save_checkpoint(self, save: Original, *args: Any, **options: Any) -> None:
+        state = self.trainer.state
+
+        def write() -> Any:
+            save(*args, **options)
+            return state.best_model_checkpoint
+
+        best = self.steps.write_once("checkpoint", write)
+        folder = os.path.join(self.trainer.args.output_dir, f"checkpoint-{state.global_step}")
+        state.best_model_checkpoint = best or state.best_model_checkpoint
+        if self.trainer.args.save_on_each_node and not os.path.isdir(folder):
+            with self.steps.writing():
+                write()
+
+    def _load_best_model(self, load: Original) -> None:
+        folder = self.trainer.state.best_model_checkpoint
+        self._missing_checkpoint = "" if os.path.isdir(folder) else folder
+        if not self._missing_checkpoint:
+            load()
+        elif self.steps.is_first:
+            self.require_best_weights()
+
+    def require_best_weights(self) -> None:
+        """Raise CheckpointError if this agent could not load the best checkpoint."""
+        if self._missing_checkpoint:
+            raise CheckpointError(
+                f"The best checkpoint, {self._missing_checkpoint}, is on the machine of an agent that "
+                "has left the run. Take it from there. To avoid this, put output_dir on a shared "
+                "file system, or set save_on_each_node=True."
+            )
+
+    def _load_rng_state(self, load: Original, checkpoint: str | None) -> None:
+        """Load the random state for the sampler only, because dropout must differ by agent."""
+        if not self.has_begun:
+            load(checkpoint)
+        elif not self.steps.is_catching_up:
+            with self.steps.batches.common_random(self.steps.number):
+                load(checkpoint)
