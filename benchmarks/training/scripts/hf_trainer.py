@@ -1,4 +1,4 @@
-"""Trains a small Llama with transformers.Trainer. It runs alone, under torchrun or under Coterie."""
+"""Trains a small Llama with transformers.Trainer, alone or under torchrun or Coterie."""
 
 import os
 import sys
@@ -7,7 +7,7 @@ import mine
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
-GLOBAL_BATCH = 42  # divides into three equal parts, and into parts of 4 : 2 : 1
+GLOBAL_BATCH = 84  # divides into three equal parts, and into parts of 4 : 2 : 1
 
 
 def collate(samples):

@@ -1,0 +1,109 @@
+"""Runs a script alone and on real agents, all forked from one process that has the libraries."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import runpy
+import shlex
+import signal
+import sys
+from concurrent.futures import ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors.torch import load_file
+
+from coterie.runs.event_log import read
+
+SCRIPTS = Path(__file__).with_name("hf_scripts")
+FORKS = multiprocessing.get_context("forkserver")
+PRELOADED = [
+    *(__name__, "coterie.cli", "coterie.agents.process", "transformers.trainer"),
+    *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
+]
+COMPARED = ("step", "eval_loss", "grad_norm", "learning_rate", "average")
+
+
+def _execute(words: list[str], log: Path) -> None:
+    with log.open("a") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    sys.argv, sys.path[:0] = words, [str(SCRIPTS)]
+    run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
+    run(words[0], run_name="__main__")
+
+
+class Runs:
+    """The runs of one test, whose scripts write to the folders `plain` and `shared`."""
+
+    def __init__(self, desk: Any) -> None:
+        self.desk, self.plain, self.shared = desk, desk.folder / "plain", desk.folder / "shared"
+        FORKS.set_forkserver_preload(PRELOADED)
+
+    def _fork(self, name: str, *words: object) -> Any:
+        log = self.desk.folder / f"{name}.log"
+        process = FORKS.Process(target=_execute, args=([*map(str, words)], log))
+        process.start()
+        return process
+
+    def alone(self, script: str, options: dict[str, Any]) -> None:
+        process = self._fork("plain", SCRIPTS / script, self.plain, json.dumps(options))
+        process.join()
+        assert process.exitcode == 0, (self.desk.folder / "plain.log").read_text()
+
+    def together(self, script: str, options: dict[str, Any], *flags: str, num_agents=3, num_restarts=0):
+        agents = json.dumps({"local": 0, "remote": num_agents, "use_all": True})
+        words = ["--listen", "127.0.0.1:0", "--json", "--runs", self.desk.runs]
+        words += ["--set", f"agents={agents}", *(flags or ["--exact"])]
+        up = self.desk.start("up", *words, SCRIPTS / script, self.shared, json.dumps(options))
+        join = shlex.split(next(line for line in up.stderr if "coterie join" in line))[1:5]
+
+        def start(name: str) -> Any:
+            return self._fork(name, "coterie.cli", *join, "--name", name, "--root", SCRIPTS, "--threads", 1)
+
+        processes = {f"agent-{n}": start(f"agent-{n}") for n in range(num_agents)}
+        with ThreadPoolExecutor() as pool:
+            finished = pool.submit(self.desk.finish, up)
+            while wait([finished], timeout=0.2).not_done:
+                for name, process in processes.items():
+                    if num_restarts and process.exitcode == -signal.SIGKILL:
+                        processes[name], num_restarts = start(name), num_restarts - 1
+        for process in processes.values():
+            process.kill()
+            process.join()
+        return finished.result()
+
+    def events(self) -> list[dict[str, Any]]:
+        return read(max(self.desk.runs.glob("*/events.jsonl"), key=os.path.getmtime))
+
+    def weight_difference(self) -> float:
+        plain, shared = (load_file(out / "model.safetensors") for out in (self.plain, self.shared))
+        return max(float((plain[name] - shared[name]).abs().max()) for name in plain)
+
+    def compare(self, script: str, options: dict[str, Any], **group: int) -> None:
+        """Assert that agents write the weights, checkpoints and logs of the plain script."""
+        self.alone(script, options)
+        finished = self.together(script, options, **group)
+        assert finished.code == 0, finished.err
+        kills = options.get("kills", [])
+        assert len([*self.desk.folder.glob("killed *")]) == len(kills)
+        assert any(len(event.get("leases", ())) > 1 for event in self.events())
+        assert self.weight_difference() < 1e-5
+        assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
+        keys = COMPARED if kills else (*COMPARED, "loss", "train_loss")
+        assert _logged(self.shared, keys) == pytest.approx(_logged(self.plain, keys), rel=1e-4)
+
+
+def _checkpoint_files(out: Path) -> set[Path]:
+    return {path.relative_to(out) for path in out.glob("checkpoint-*/*") if "coterie" not in path.name}
+
+
+def _logged(out: Path, keys: tuple[str, ...]) -> list[float]:
+    if (out / "tracked.jsonl").exists():
+        rows = map(json.loads, (out / "tracked.jsonl").read_text().splitlines())
+    else:
+        rows = json.loads((out / "trainer_state.json").read_text())["log_history"]
+    return [row[key] for row in rows for key in keys if key in row]

@@ -1,0 +1,107 @@
+"""Unchanged Trainer and Accelerate scripts give the result that they have without Coterie."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tests.libraries.forked_runs import Runs
+
+pytest.importorskip("accelerate", reason="make test-libraries installs it")
+pytestmark = pytest.mark.processes
+long = pytest.mark.long
+TRAINER, ACCELERATE = "with_trainer.py", "with_accelerate.py"
+EVALUATED = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "save_total_limit": 2}
+BEST = {**EVALUATED, "load_best_model_at_end": True, "patience": 2, "num_train_epochs": 9}
+
+
+@pytest.fixture
+def runs(desk: Any) -> Runs:
+    return Runs(desk)
+
+
+def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_dies(runs: Runs):
+    runs.compare(TRAINER, {**BEST, "kills": ["shared"]})
+    state = json.loads((runs.shared / "trainer_state.json").read_text())
+    assert state["best_global_step"] < state["global_step"] < state["max_steps"]
+    assert "global batch size of 10 (2 accumulated batches of 5)" in str(runs.events())
+
+
+def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs):
+    runs.compare(ACCELERATE, {"kills": [4]})
+
+
+@long
+@pytest.mark.parametrize(
+    ("script", "options"),
+    [
+        (TRAINER, {"model": "bert"}),
+        (TRAINER, {"model": "bert", "class_weights": [1.0, 5.0], "gradient_accumulation_steps": 1}),
+        (TRAINER, {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 8}),
+        (TRAINER, {"train_sampling_strategy": "group_by_length", "dataloader_drop_last": True, **EVALUATED}),
+        (TRAINER, {"stream": True, "max_steps": 6}),
+        (TRAINER, {**EVALUATED, "kills": ["checkpoint-4"], "eval_on_start": True, "report_to": "tensorboard"}),
+        (ACCELERATE, {"step_every": 3}),
+        (ACCELERATE, {"model": "bert", "scaler": True}),
+    ],
+    ids=["classes", "weighted", "single", "grouped", "stream", "saving", "manual", "scaler"],
+)
+def test_the_result_equals_the_plain_one(runs: Runs, script: str, options: dict[str, Any]):
+    runs.compare(script, options)
+
+
+@long
+@pytest.mark.parametrize(("script", "step"), [(TRAINER, 4), (ACCELERATE, 1)])
+def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, script, step):
+    options = {"save_steps": 4, "num_train_epochs": 3}
+    assert runs.together(script, options).code == 0
+    earlier = runs.shared.rename(runs.shared.with_name("earlier"))
+    runs.compare(script, {**options, "resume": str(earlier / f"checkpoint-{step}")})
+
+
+@long
+@pytest.mark.parametrize(
+    ("script", "options"),
+    [(TRAINER, EVALUATED), (TRAINER, {"resume": "latest", "save_steps": 2}), (ACCELERATE, {})],
+    ids=["trainer", "latest", "accelerate"],
+)
+def test_an_agent_that_has_returned_saves_the_plain_result(runs: Runs, script, options):
+    epochs = {"num_train_epochs": 20, "learning_rate": 0.05} if script == TRAINER else {"epochs": 20}
+    runs.compare(script, {**options, **epochs, "kills": [4, 56]}, num_agents=2, num_restarts=1)
+
+
+@long
+@pytest.mark.parametrize("script", [TRAINER, ACCELERATE])
+def test_a_stopped_run_resumes(runs: Runs, script: str):
+    runs.alone(script, {})
+    assert runs.together(script, {}, "--exact", "--set", "until.steps=4").code == 0
+    assert runs.weight_difference() > 1e-4
+    assert runs.together(script, {}, "--exact", "--resume").code == 0
+    assert runs.weight_difference() < 1e-5
+
+
+@long
+@pytest.mark.parametrize("kills", [[], [4]])
+def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[int]):
+    options = {**EVALUATED, "num_train_epochs": 3, "kills": kills}
+    assert runs.together(TRAINER, options, "--strategy", "local-sgd(2)").code == 0
+    assert json.loads((runs.shared / "trainer_state.json").read_text())["global_step"] == 9
+    assert ("are not trained" in str(runs.events())) == bool(kills)
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "flag", "message"),
+    [
+        (TRAINER, {"deepspeed": "zero.json"}, "--exact", "does not support `deepspeed`"),
+        pytest.param(TRAINER, {}, "--strategy=dylu(2)", "dylu(2)", marks=long),
+        pytest.param(TRAINER, {"model": "bert", "class_weights": [1.0, 5.0]}, "--exact", "class weights", marks=long),
+        pytest.param(ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long),
+    ],
+)
+def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):
+    finished = runs.together(script, options, flag)
+    assert finished.code != 0
+    assert message in " ".join((finished.err + finished.out).split())
+    assert "committed" not in {event["kind"] for event in runs.events()}
