@@ -544,6 +544,16 @@ _OPTIMIZERS = _group(
         "Choose a strategy with local steps, such as `local-sgd(8)`.",
     ),
 ) + _group(
+    "counted-steps",
+    "Scripts for transformers' Trainer or Accelerate",
+    lambda job: False,
+    Restriction(
+        "strategy",
+        "DyLU, asynchronous strategies, quorums, fast-link groups or pipelines",
+        "Every agent has to pass through the same steps exactly once.",
+        "Choose a strategy such as `all-reduce` or `local-sgd(8)`.",
+    ),
+) + _group(
     "falling-rate",
     "Optimizers whose learning rate falls by itself",
     lambda job: False,

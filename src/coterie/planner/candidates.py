@@ -67,6 +67,12 @@ def steps_on_own_gradients(strategy: Strategy) -> bool:
     return strategy.has_local_steps and strategy.worker_grouping is None
 
 
+def has_equal_steps(strategy: Strategy) -> bool:
+    """Return whether all agents take the same steps, and none are undone after a failure."""
+    may_lag = strategy.exchange.asynchronous or strategy.exchange.quorum
+    return not (may_lag or strategy.has_dynamic_steps) and strategy.worker_grouping is None
+
+
 def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:
     return _all_strategies(
         step_counts,

@@ -38,6 +38,7 @@ def patch(accelerate: ModuleType) -> None:
         "backward": _backward,
         "clip_grad_norm_": _clip_grad_norm,
         "check_trigger": _check_trigger,
+        "register_for_checkpointing": _register,
         "save_state": _save_state,
         "save_model": _save_model,
         "wait_for_everyone": _wait_for_everyone,
@@ -129,6 +130,11 @@ def _check_trigger(script: AdaptedScript, check: Original, self: Any) -> Any:
 
 
 # -- checkpoints and trackers ---------------------------------------------------------------------
+
+
+def _register(script: AdaptedScript, register: Original, self: Any, *objects: Any) -> None:
+    register(self, *objects)
+    script.state(AcceleratorUse).registered += objects
 
 
 def _wait_for_everyone(script: AdaptedScript, wait: Original, self: Any) -> None:

@@ -150,6 +150,7 @@ class AccelerateLoop(AcceleratedTraining):
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
+        self.steps.stateful += self._use.registered
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""

@@ -108,6 +108,7 @@ class AcceleratorUse:
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.loaders: list[Any] = []
+        self.registered: list[Any] = []  # for checkpoints
         self.first_step = 0  # of a checkpoint that the script has loaded
         self.training: AcceleratedTraining | None = None
         self.tracker_calls: list[Callable[[], object]] = []  # that wait for the first agent
