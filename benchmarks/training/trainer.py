@@ -19,7 +19,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
-from benchmarks.training.own_loop import SPEEDS, await_first, fetches, per_s, quotas, running, within
+from benchmarks.training.own_loop import (
+    SPEEDS,
+    await_first,
+    fetches,
+    per_s,
+    quotas,
+    running,
+    within,
+)
 
 UNEQUAL, ALONE = "4 : 2 : 1, against torchrun", "one agent, against plain Python"
 

@@ -54,7 +54,9 @@ class Runs:
         process.join()
         assert process.exitcode == 0, (self.desk.folder / "plain.log").read_text()
 
-    def together(self, script: str, options: dict[str, Any], *flags: str, num_agents=3, num_restarts=0):
+    def together(
+        self, script: str, options: dict[str, Any], *flags: str, num_agents=3, num_restarts=0
+    ):
         agents = json.dumps({"local": 0, "remote": num_agents, "use_all": True})
         words = ["--listen", "127.0.0.1:0", "--json", "--runs", self.desk.runs]
         words += ["--set", f"agents={agents}", *(flags or ["--exact"])]
@@ -62,7 +64,9 @@ class Runs:
         join = shlex.split(next(line for line in up.stderr if "coterie join" in line))[1:5]
 
         def start(name: str) -> Any:
-            return self._fork(name, "coterie.cli", *join, "--name", name, "--root", SCRIPTS, "--threads", 1)
+            return self._fork(
+                name, "coterie.cli", *join, "--name", name, "--root", SCRIPTS, "--threads", 1
+            )
 
         processes = {f"agent-{n}": start(f"agent-{n}") for n in range(num_agents)}
         with ThreadPoolExecutor() as pool:
@@ -98,7 +102,9 @@ class Runs:
 
 
 def _checkpoint_files(out: Path) -> set[Path]:
-    return {path.relative_to(out) for path in out.glob("checkpoint-*/*") if "coterie" not in path.name}
+    return {
+        path.relative_to(out) for path in out.glob("checkpoint-*/*") if "coterie" not in path.name
+    }
 
 
 def _logged(out: Path, keys: tuple[str, ...]) -> list[float]:

@@ -40,9 +40,24 @@ def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs):
         (TRAINER, {"model": "bert"}),
         (TRAINER, {"model": "bert", "class_weights": [1.0, 5.0], "gradient_accumulation_steps": 1}),
         (TRAINER, {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 8}),
-        (TRAINER, {"train_sampling_strategy": "group_by_length", "dataloader_drop_last": True, **EVALUATED}),
+        (
+            TRAINER,
+            {
+                "train_sampling_strategy": "group_by_length",
+                "dataloader_drop_last": True,
+                **EVALUATED,
+            },
+        ),
         (TRAINER, {"stream": True, "max_steps": 6}),
-        (TRAINER, {**EVALUATED, "kills": ["checkpoint-4"], "eval_on_start": True, "report_to": "tensorboard"}),
+        (
+            TRAINER,
+            {
+                **EVALUATED,
+                "kills": ["checkpoint-4"],
+                "eval_on_start": True,
+                "report_to": "tensorboard",
+            },
+        ),
         (ACCELERATE, {"step_every": 3}),
         (ACCELERATE, {"model": "bert", "scaler": True}),
     ],
@@ -68,7 +83,9 @@ def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, 
     ids=["trainer", "latest", "accelerate"],
 )
 def test_an_agent_that_has_returned_saves_the_plain_result(runs: Runs, script, options):
-    epochs = {"num_train_epochs": 20, "learning_rate": 0.05} if script == TRAINER else {"epochs": 20}
+    epochs = (
+        {"num_train_epochs": 20, "learning_rate": 0.05} if script == TRAINER else {"epochs": 20}
+    )
     runs.compare(script, {**options, **epochs, "kills": [4, 56]}, num_agents=2, num_restarts=1)
 
 
@@ -96,8 +113,16 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     [
         (TRAINER, {"deepspeed": "zero.json"}, "--exact", "does not support `deepspeed`"),
         pytest.param(TRAINER, {}, "--strategy=dylu(2)", "dylu(2)", marks=long),
-        pytest.param(TRAINER, {"model": "bert", "class_weights": [1.0, 5.0]}, "--exact", "class weights", marks=long),
-        pytest.param(ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long),
+        pytest.param(
+            TRAINER,
+            {"model": "bert", "class_weights": [1.0, 5.0]},
+            "--exact",
+            "class weights",
+            marks=long,
+        ),
+        pytest.param(
+            ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long
+        ),
     ],
 )
 def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):

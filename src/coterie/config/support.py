@@ -533,36 +533,40 @@ _DETERMINISTIC = _group(
     Restriction("noise", "secret noise", "It differs in every run.", _OTHER_STRATEGY),
 )
 
-_OPTIMIZERS = _group(
-    "closure",
-    "Optimizers and tasks that compute the loss several times in a step",
-    lambda job: False,
-    Restriction(
-        "strategy",
-        "strategies that share gradients",
-        "They cannot step on a shared gradient, even within a fast-link group or a pipeline.",
-        "Choose a strategy with local steps, such as `local-sgd(8)`.",
-    ),
-) + _group(
-    "counted-steps",
-    "Scripts for transformers' Trainer or Accelerate",
-    lambda job: False,
-    Restriction(
-        "strategy",
-        "DyLU, asynchronous strategies, quorums, fast-link groups or pipelines",
-        "Every agent has to pass through the same steps exactly once.",
-        "Choose a strategy such as `all-reduce` or `local-sgd(8)`.",
-    ),
-) + _group(
-    "falling-rate",
-    "Optimizers whose learning rate falls by itself",
-    lambda job: False,
-    Restriction(
-        "strategy",
-        "strategies with outer momentum",
-        "They cannot correct an early overshoot.",
-        "Choose a strategy such as `local-sgd(8)`, or an optimizer such as `torch.optim:SGD`.",
-    ),
+_OPTIMIZERS = (
+    _group(
+        "closure",
+        "Optimizers and tasks that compute the loss several times in a step",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "strategies that share gradients",
+            "They cannot step on a shared gradient, even within a fast-link group or a pipeline.",
+            "Choose a strategy with local steps, such as `local-sgd(8)`.",
+        ),
+    )
+    + _group(
+        "counted-steps",
+        "Scripts for transformers' Trainer or Accelerate",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "DyLU, asynchronous strategies, quorums, fast-link groups or pipelines",
+            "Every agent has to pass through the same steps exactly once.",
+            "Choose a strategy such as `all-reduce` or `local-sgd(8)`.",
+        ),
+    )
+    + _group(
+        "falling-rate",
+        "Optimizers whose learning rate falls by itself",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "strategies with outer momentum",
+            "They cannot correct an early overshoot.",
+            "Choose a strategy such as `local-sgd(8)`, or an optimizer such as `torch.optim:SGD`.",
+        ),
+    )
 )
 
 _PIPELINES = _group(

@@ -30,7 +30,9 @@ def make_model():
 
 def make_rows(num, seed=0):
     generator = torch.Generator().manual_seed(seed)
-    return [{"input_ids": torch.randint(1, 32, (2 + n % 7,), generator=generator)} for n in range(num)]
+    return [
+        {"input_ids": torch.randint(1, 32, (2 + n % 7,), generator=generator)} for n in range(num)
+    ]
 
 
 class Stream(torch.utils.data.IterableDataset):

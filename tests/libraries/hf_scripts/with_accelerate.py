@@ -19,7 +19,9 @@ class FileTracker(GeneralTracker):
 
 
 every = OPTIONS.get("step_every", 1)  # accumulation without the help of Accelerate
-accelerator = Accelerator(gradient_accumulation_steps=2 if every == 1 else 1, log_with=FileTracker())
+accelerator = Accelerator(
+    gradient_accumulation_steps=2 if every == 1 else 1, log_with=FileTracker()
+)
 if OPTIONS.get("scaler"):
     accelerator.scaler = torch.amp.GradScaler("cpu")
 if accelerator.is_main_process:

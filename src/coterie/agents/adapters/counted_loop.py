@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from coterie.leases import Lease
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.adapters.step_shares import RoundSteps, Share, round_shares
 from coterie.agents.user_loop.loop import EpochRequest, ScriptLoop, StepRequest
+from coterie.leases import Lease
 from coterie.training.parameter_vector import named_parameters
 
 LOST_SAMPLES_WARNING = (
@@ -52,6 +52,7 @@ class CountedLoop(ScriptLoop):
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
         self._requested = self._unrequested.popleft()
+        self.num_epochs = data_epoch + 1
         return super().compute_gradient(indices, data_epoch)
 
     def finish_gradient(self) -> None:
@@ -66,7 +67,9 @@ class CountedLoop(ScriptLoop):
         self._unrequested = deque([step for step in steps if step[1].fraction] or steps[-1:])
         # Only the samples that a lost agent has left behind form steps of another size.
         whole_sizes = self.batch_size, self._epoch_size % self.batch_size
-        num_left = sum(lease.num_samples for lease in leases.values()) - self.batch_size * (len(shares) - 1)
+        num_left = sum(lease.num_samples for lease in leases.values()) - self.batch_size * (
+            len(shares) - 1
+        )
         if self.round_plan is not None and num_left not in whole_sizes:
             self._warn(LOST_SAMPLES_WARNING)
 

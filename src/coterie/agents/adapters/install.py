@@ -13,14 +13,19 @@ from coterie.agents.adapters import ddp, unsupported
 from coterie.agents.adapters.import_hooks import after_import
 from coterie.agents.adapters.patching import AdaptedScript, current_script
 from coterie.agents.adapters.script_sources import Call, reachable_calls
-from coterie.agents.user_loop.api import ScriptAgent, current_agent
+from coterie.agents.user_loop.api import current_agent
+from coterie.agents.user_loop.group_agent import GroupAgent
 
 # Each entry names a library's module, and the function in this package that patches it.
-PATCHES: tuple[tuple[str, str], ...] = ()
+PATCHES: tuple[tuple[str, str], ...] = (
+    ("accelerate", "accelerate:patch"),
+    ("transformers.training_args", "trainer:patch_arguments"),
+    ("transformers.trainer", "trainer:patch"),
+)
 
 
 @contextmanager
-def adapters_installed(me: ScriptAgent, path: Path, num_ranks: int) -> Iterator[AdaptedScript]:
+def adapters_installed(me: GroupAgent, path: Path, num_ranks: int) -> Iterator[AdaptedScript]:
     """Connect this thread's script to `me`, through `coterie.join()` or through an adapter."""
     _watch_imports()
     script = AdaptedScript(me)
@@ -36,6 +41,7 @@ def adapters_installed(me: ScriptAgent, path: Path, num_ranks: int) -> Iterator[
 @contextmanager
 def _guarded(script: AdaptedScript, calls: Sequence[Call], num_ranks: int) -> Iterator[None]:
     if any(call.name == "coterie.join" for call in calls):  # it may train alone before that
+        script.has_joined = True
         yield
     elif ddp.is_torchrun_script(calls):
         with (

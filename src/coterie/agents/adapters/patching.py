@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from coterie.agents.user_loop.api import ScriptAgent
+from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.errors import JobError
 
 T = TypeVar("T")
@@ -25,11 +25,11 @@ T = TypeVar("T")
 class AdaptedScript:
     """A script that `coterie run` started, and what the adapters know about it."""
 
-    me: ScriptAgent
+    me: GroupAgent
     has_joined: bool = False  # whether the script has called `coterie.join()`
     _states: dict[Any, Any] = field(default_factory=dict)
 
-    def join(self) -> ScriptAgent:
+    def join(self) -> GroupAgent:
         """Return the agent to the script. Adapters step aside, unless one is training already."""
         self.has_joined |= self.me.things is None
         return self.me
@@ -100,7 +100,7 @@ class Library:
             )
 
 
-def announce_batch_size(me: ScriptAgent, framework: str, batch_size: int, accumulate: int) -> None:
+def announce_batch_size(me: GroupAgent, framework: str, batch_size: int, accumulate: int) -> None:
     """State the global batch size on the run's screen."""
     parts = f" ({accumulate} accumulated batches of {batch_size:,})" if accumulate > 1 else ""
     me.print(

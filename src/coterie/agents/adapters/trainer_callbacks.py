@@ -94,7 +94,8 @@ class TrainerProgress:
         return {
             name: value.state_dict() if isinstance(value, nn.Module) else value
             for name, value in vars(callback).items()
-            if value is not self._trainer.model and (isinstance(value, nn.Module) or _is_data(value))
+            if value is not self._trainer.model
+            and (isinstance(value, nn.Module) or _is_data(value))
         }
 
 

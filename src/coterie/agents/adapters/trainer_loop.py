@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from coterie.agents.adapters.shared_steps import SharedSteps
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -24,8 +23,14 @@ from torch.utils.data import DataLoader
 
 from coterie.agents.adapters.accelerate_training import AcceleratedTraining
 from coterie.agents.adapters.script_batches import Items, ScriptBatches
+from coterie.agents.adapters.shared_steps import SharedSteps
 from coterie.agents.adapters.step_gradient import Part
-from coterie.agents.adapters.trainer_callbacks import Reporters, TrainerProgress, as_plain, may_decide_alone
+from coterie.agents.adapters.trainer_callbacks import (
+    Reporters,
+    TrainerProgress,
+    as_plain,
+    may_decide_alone,
+)
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.torch_device import fork_random_state
@@ -226,7 +231,9 @@ class TrainerLoop(AcceleratedTraining):
         state.is_world_process_zero = state.is_local_process_zero = is_first
         if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:
             numbers = {name: value for name, value in metrics.items() if isinstance(value, Real)}
-            metrics.update(steps.agree("metrics", json.loads(json.dumps(numbers, default=as_plain))))
+            metrics.update(
+                steps.agree("metrics", json.loads(json.dumps(numbers, default=as_plain)))
+            )
         control = self._reporters.send(deliver, is_first)
         if steps.is_catching_up:
             vars(control).update(dict.fromkeys(DECISIONS, False))

@@ -331,7 +331,9 @@ class GroupAgent(ScriptAgent):
             replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
         return replacements
 
-    def use_loop(self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound) -> None:
+    def use_loop(
+        self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound
+    ) -> None:
         """Train with an adapter's loop, which divides the batches and counts the steps itself."""
         self.things, self._loop, self._count_round = prepared, loop, count_round
         self.shares_schedulers = self.restores_loop = False
