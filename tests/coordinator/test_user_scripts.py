@@ -160,3 +160,15 @@ def test_a_resumed_run_warns_only_if_the_order_of_its_samples_has_changed(harnes
         h.num_script_epochs = 2
         h.connect().run_to_end()
         assert any("order differ" in e["text"] for e in h.events_of("warning")) == is_changed
+
+
+def test_a_returning_agent_neither_saves_for_the_group_nor_ends_the_run(harness):
+    h = harness(**SCRIPT_JOB)
+    h.num_script_epochs = 10_000
+    h.run_until_training()
+    h.kill("a")
+    h.run_until(lambda: "a" not in h.run.planning.plan.shares)
+    h.connect("a").run_until(lambda: "a" in h.run.planning.plan.shares)
+    assert h.run.membership.group.members == ("b", "c", "a")
+    h.send("a", messages.UserLoopEnded())
+    assert not h.run.progress.script_end_reason

@@ -14,6 +14,7 @@ from coterie.coordinator.decisions.replanning import with_reachable_quorum
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.planner import explain
 from coterie.planner.decide import decide
+from coterie.planner.exact import exact_strategies
 from coterie.runs.event_text import format_duration, format_number
 from coterie.runs.plan_text import capitalize
 from coterie.sync.parser import parse
@@ -34,6 +35,13 @@ class JobOutline:
     layout: Layout
     until: Mapping[str, float]
     requested_strategy: Strategy | None  # None leaves the choice to the planner
+    is_exact: bool = False
+
+    def candidates(self, world: World) -> tuple[Strategy, ...] | None:
+        """Return the strategies that the job allows, or None if it allows all."""
+        if self.requested_strategy:
+            return (self.requested_strategy,)
+        return exact_strategies(world) if self.is_exact else None
 
 
 @dataclass(frozen=True)
@@ -139,7 +147,7 @@ def _decide_at_start(
     """Make the decision that a real run would make first."""
     strategy = outline.requested_strategy
     candidates = (with_reachable_quorum(strategy, len(world.devices)),) if strategy else None
-    best = decide(world, outline.layout, number, cause, candidates)
+    best = decide(world, outline.layout, number, cause, candidates or outline.candidates(world))
     return refine_first_decision(best, outline.layout, strategy)
 
 

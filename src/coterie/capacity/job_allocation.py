@@ -304,13 +304,12 @@ def _solo_goodput(cluster: Cluster, request: JobRequest) -> tuple[dict[DeviceNam
     Raises JobError if a machine's speed is unknown for this job.
     """
     outline = request.outline
-    candidates = (outline.requested_strategy,) if outline.requested_strategy else None
     try:
         world = request.build_world(cluster)
     except ModelTooLargeError as error:
         return {}, str(error)
     try:
-        option = decide(world, outline.layout, 1, "", candidates).chosen
+        option = decide(world, outline.layout, 1, "", outline.candidates(world)).chosen
     except JobError as error:
         return {}, str(error)
     return {tuple(sorted(option.shares)): option.goodput_per_s}, ""

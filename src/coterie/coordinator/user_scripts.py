@@ -114,7 +114,7 @@ def _handle_epoch_started(run: Run, data_epoch: int) -> None:
 
 
 def _send_away(run: Run, name: str) -> None:
-    """Continue without a remote agent whose script has ended."""
+    """Continue without a remote or late agent whose script has ended."""
     run.progress.finished_guests |= {name} & run.membership.members.keys()
     run.outbox.send(name, messages.Stop(reason="its script ended before the run", at_once=True))
 
@@ -125,7 +125,9 @@ def _handle_loop_ended(run: Run, name: str) -> None:
     progress.awaited_scripts.discard(name)
     if run.job.script is None:
         return
-    if not run.speaks_for_all(name):
+    # A script that has missed steps may stop early by mistake, so the first one decides.
+    is_late = name in progress.late_members and name in run.membership.group.members[1:]
+    if is_late or not run.speaks_for_all(name):
         if progress.ledger.is_idle:  # the others are about to end, or to start another epoch
             progress.ended_guests.add(name)
         else:

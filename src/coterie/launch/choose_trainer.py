@@ -26,6 +26,7 @@ from coterie.launch.result import RunResult
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
+from coterie.planner.exact import check_exact
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
 from coterie.runs.manifest import read_meta
@@ -112,6 +113,8 @@ def _resolve_auto_values(job: Job) -> Job:
         strategy = parse(job.strategy)
         if job.deterministic:
             check_deterministic(strategy)
+        if job.exact:
+            check_exact(strategy)
     if job.script is not None and (job.batch != 1 or job.agents.spares):
         raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
     if job.engine.kind == "ray":

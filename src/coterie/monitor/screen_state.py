@@ -30,7 +30,8 @@ SHOWN_LABELS = {
     *("new plan", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
     *STYLES,
 }
-FINAL_LABELS = frozenset({"error", "warning", "output", "stopped"})  # These stay below a summary.
+# These stay below a summary.
+FINAL_LABELS = frozenset({"error", "warning", "note", "output", "stopped"})
 
 
 @dataclass(frozen=True)

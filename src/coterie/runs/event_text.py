@@ -332,6 +332,7 @@ _LABELS: Mapping[str, str] = {
     "grant": "cores",
     "homes": "placement",
     "kept": "efficiency",
+    "approximate": "note",
     "noise": "batch size",
     "offence": "rejected",
     "placed": "cluster",
@@ -343,7 +344,7 @@ _LABELS: Mapping[str, str] = {
 }
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
-    *("doubt", "takeover", "reach", "waiting", "grant"),
+    *("doubt", "takeover", "reach", "waiting", "grant", "approximate"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

@@ -531,6 +531,13 @@ class Unreachable(Record, kind="reach"):
     """A description for the screen."""
 
 
+class Approximate(Record, kind="approximate"):
+    """`auto` has begun to use local steps or compression, which change the optimisation."""
+
+    text: str
+    """A description for the screen."""
+
+
 class Quorum(Record, kind="quorum"):
     """Too few agents or guests are present for the quorum."""
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -58,6 +58,24 @@ REPORT_INTERVAL_S = 0.25  # short rounds are reported together
 ALONE_REPORT_INTERVAL_S = 2.0  # a single agent's reports change no shares
 
 T = TypeVar("T")
+
+
+class CarriedState(Protocol):
+    """The state of a user's script, which is saved and copied with the agent's own."""
+
+    @property
+    def needs_catch_up(self) -> bool:
+        """Whether `catch_up` has to be called before the script's next request."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+    def catch_up(self, is_final: bool) -> None:
+        """Bring the script to the loaded state. `is_final` means that the run has ended."""
+
+    def repeat_step(self) -> None:
+        """Prepare the script to compute its latest step again."""
 
 
 @dataclass
@@ -107,6 +125,7 @@ class GroupMember:
     batch_in_progress: int = 0  # the size of the batch that is being computed
     raised_reason: str = ""  # the last exception of the user's code, if there was one
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
+    script_state: CarriedState | None = None
     is_computing: bool = False  # whether a round's update is being computed
     waited_s: float = 0.0  # for other agents, within the current computation
 
@@ -369,6 +388,12 @@ class GroupMember:
             reports=(*self.sent_reports, *([unsent] if unsent else [])),
         )
 
+    def cancel_round(self) -> None:
+        """Give up the pending contribution, because its round will be computed again."""
+        if self.pending is not None and self.script_state and self.repeats_aborted_steps:
+            self.script_state.repeat_step()
+        self.drop_pending()
+
     def drop_pending(self) -> None:
         """Give up the pending contribution, which no longer counts."""
         if self.pending is not None:
@@ -394,18 +419,23 @@ class GroupMember:
     def snapshot(self) -> Snapshot:
         """Return this agent's whole state as of the last committed round."""
         agreed, local = self._global_parts(), self.learner.trained.value_parts()
+        script = {"script": self.script_state.state_dict()} if self.script_state else {}
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
             memory=self.memory,
             agreed_N=Concatenation(agreed),
             weights=self.learner.weight_views(self.constrained_params()),
-            private=self.learner.private_state(),
+            private=self.learner.private_state() | script,
             here_N=None if self.has_global_params() else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:
         """Return to the state in which the snapshot was taken."""
+        if snapshot.round == self.committed_round:  # the script has taken every step itself
+            self.cancel_round()
+        elif self.script_state and "script" in snapshot.private:
+            self.script_state.load_state_dict(snapshot.private["script"])
         self.learner.restore(snapshot.weights, snapshot.private)
         agreed_N = as_vector(snapshot.agreed_N)
         self.learner.load_vector(

@@ -124,8 +124,6 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             has_restored_state = False
         else:
             has_restored_state = yield from align_members(member)
-            if member.held_round > member.last_valid_round:
-                member.drop_pending()
             member.buffers.start_group(member.committed_round)
     except Aborted:
         yield from wait_for_membership(member)
@@ -145,7 +143,7 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
 def _discard_work(member: GroupMember) -> None:
     member.last_valid_round = member.committed_round  # no earlier order counts
     member.sent_reports.clear()  # they may describe discarded rounds
-    member.drop_pending()
+    member.cancel_round()
     if member.global_params_N is not None:
         member.learner.load_vector(member.global_params_N)
 
@@ -162,10 +160,12 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     rows = torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
     if bool((rows == rows[0]).all()):
         member.last_valid_round = max(own.committed_round, own.held_round)
+        _cancel_invalid_round(member)
         return False
     progress = [MemberProgress(*row) for row in rows.tolist()]
     newest_round = max(each.committed_round for each in progress)
     member.last_valid_round = max(newest_round, *(each.held_round for each in progress))
+    _cancel_invalid_round(member)  # before the script's state is sent
     members, donor_index = member.membership.members, _choose_donor(progress, newest_round)
     donor, donor_name = progress[donor_index], members[donor_index]
     has_agreement = member.strategy is None or member.strategy.exchange.has_consensus
@@ -185,6 +185,11 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
             yield from receive(member, donor_name)
             has_restored_state = not has_missed_result
     return has_restored_state
+
+
+def _cancel_invalid_round(member: GroupMember) -> None:
+    if member.held_round > member.last_valid_round:
+        member.cancel_round()
 
 
 def _progress_of(member: GroupMember) -> MemberProgress:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -171,7 +172,7 @@ def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor
     match member.path.computation:
         case Computation.ALONE if work.batches:
             return _step_alone(member, work)
-        case Computation.STREAMED if _can_stream(member, work.round):
+        case Computation.STREAMED if _can_stream(member, work):
             return _step_on_streamed_mean(member, work)
         case Computation.ALONE | Computation.STREAMED | Computation.GRADIENT:
             return _compute_gradient(member, work)
@@ -184,6 +185,7 @@ def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor
 
 def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor]:
     if not work.batches:
+        yield from _take_idle_step(member, work)
         return member.learner.trained.no_gradient()
     (batch,) = work.batches
     loss, gradient_N = yield from member.timed(
@@ -194,6 +196,21 @@ def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     return gradient_N
 
 
+def _take_idle_step(member: GroupMember, work: RoundWork) -> EffectGenerator[None]:
+    """Pass a script through a round without samples, so that its counters and averages advance."""
+    learner = member.learner
+    if learner.setup.user_loop is None or learner.needs_closure:  # such a script steps by itself
+        return
+    idle_step = learner.setup.user_loop.idle_step
+
+    def run() -> None:
+        with learner.random_state:
+            idle_step(work.data_epoch)
+        learner.follow_script()
+
+    yield from member.timed(work, run, ())
+
+
 def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Step on each batch. The previous round's exchange may overlap with the first steps."""
     scales = private_parameters.gradient_scales(member, work.round, work.shares.leases)
@@ -201,6 +218,9 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
     if not (yield from _finish_previous_sync(member, work.round)):
         return Outcome.RESTART
+    if not work.batches:
+        with suppress(StepSkipped):
+            yield from _take_idle_step(member, work)
     work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
     member.learner.release_gradients()
     return member.learner.vector()
@@ -523,12 +543,15 @@ def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor 
     return Outcome.COMMITTED
 
 
-def _can_stream(member: GroupMember, round_number: int) -> bool:
+def _can_stream(member: GroupMember, work: RoundWork) -> bool:
     """Return whether all agents stream this round's gradients, since all have to do the same.
 
     In a round that began in an earlier group, another agent may hold its contribution already.
     """
-    is_new = round_number > member.last_valid_round
+    has_idle_members = len(work.shares.counted) < len(member.membership.members)
+    if has_idle_members and member.learner.setup.user_loop is not None:
+        return False
+    is_new = work.round > member.last_valid_round
     has_peers = len(member.cohort) > 1
     return is_new and has_peers and member.streams_gradients and member.learner.can_stream
 
@@ -625,7 +648,8 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         buffers.learned = counts_B.nonzero().flatten().tolist()
     if buffers.learned:
         weight = work.shares.sample_weights.get(member.name, 0.0)
-        weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
+        if not member.repeats_aborted_steps:
+            weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
         buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))
 
 

@@ -98,6 +98,7 @@ class Worker(GroupMember):
             if user_loop is not None and not stop.order.at_once:
                 if self.global_params_N is not None:
                     self.learner.load_vector(self.global_params_N)
+                yield from self._catch_up(is_final=True)
                 yield effects.AwaitUserLoop(user_loop.end)
             yield effects.SendMessage(Goodbye(reason=self.raised_reason))
             return str(stop)
@@ -210,12 +211,19 @@ class Worker(GroupMember):
         self.learner.end_epoch(order.data_epoch, order.epoch_loss)
         request = partial(self.learner.request_epoch, order.data_epoch)
         with self.global_params_loaded():
+            yield from self._catch_up()
             has_begun = yield effects.AwaitUserLoop(request)
         self.learner.follow_script()  # it may have unfrozen a part of the model
         self.has_loop_ended = not has_begun
         yield effects.SendMessage(
             UserEpochStarted(data_epoch=order.data_epoch) if has_begun else UserLoopEnded()
         )
+
+    def _catch_up(self, is_final: bool = False) -> effects.EffectGenerator[None]:
+        """Let a script that has received a state reach it. This time is not part of any step."""
+        if self.script_state and self.script_state.needs_catch_up:
+            self.learner.random_state.release()
+            yield effects.AwaitUserLoop(partial(self.script_state.catch_up, is_final))
 
     # -- rounds -----------------------------------------------------------------------------------
 
@@ -244,6 +252,7 @@ class Worker(GroupMember):
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
+        yield from self._catch_up()
         hooks = self.learner.hooks
         if block.data_epoch > self.learner.data_epoch and hooks.may_unfreeze:
             yield from finish_sync(self)

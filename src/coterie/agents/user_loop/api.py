@@ -114,6 +114,23 @@ class ScriptAgent(ABC):
             JobError: If the value has another type, or the first epoch has not begun.
         """
 
+    def gather(self, tensor: Tensor) -> Tensor:
+        """Concatenate a tensor over the agents, for a loss that needs the whole batch.
+
+        Gradients flow back to every agent. All agents must make the same calls in a training step.
+        During evaluation, and in a script that runs alone, the tensor is returned unchanged.
+
+        Args:
+            tensor: A tensor whose first dimension runs over this agent's part of the batch.
+
+        Returns:
+            The rows of all agents, in the same order on every agent and in every call of a step.
+
+        Raises:
+            JobError: If the run's strategy may take local steps. Use `--exact`.
+        """
+        return tensor
+
     def clip_grad_norm_(self, *given: Any, max_norm: float | None = None) -> None:
         """Clip the norm of the combined gradient in every step from now on.
 

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, cast
 
 import torch
@@ -36,9 +37,11 @@ from coterie.agents.user_loop.script_calls import follow_script, take_over_clipp
 from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.script_output import MAX_LINE_CHARS
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
+from coterie.agents.user_loop.script_state import LoopState, ScriptState
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.step_collectives import StepCollectives
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.whole_batch import BatchPart, gather, share_batch_norm
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.job import Job
@@ -47,6 +50,7 @@ from coterie.errors import JobError, TrainingError
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_out_of_memory
 from coterie.runs.best_weights import BestScore
+from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
@@ -69,6 +73,18 @@ UNSHARED_STEPS_WARNING = (
     "The script left its loop between two synchronisations of local steps, so agents ended with "
     "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
     "use --set until.steps=N, or choose --strategy all-reduce."
+)
+ENDED_BEHIND_ERROR = (
+    "The script ended while it passed over epochs that the run has already finished. Iterate over "
+    "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
+)
+LOCAL_GATHER_ERROR = (
+    "me.gather needs all agents to compute each step together, which this run's strategy does not "
+    "guarantee. Start the run with --exact, or with --strategy all-reduce."
+)
+LOCAL_NORM_WARNING = (
+    "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
+    "--exact to normalise the whole batch."
 )
 DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
 
@@ -99,7 +115,7 @@ class GroupAgent(ScriptAgent):
         self._loop: ScriptLoop | None = None
         self._worker: Worker | None = None
         self._num_threads = torch.get_num_threads()
-        self._num_agreed: dict[int, int] = {}  # calls of `agree` before the last, by epoch
+        self._state = ScriptState(self._registered)
         self._schedules = SharedSchedules()
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute)
@@ -118,6 +134,35 @@ class GroupAgent(ScriptAgent):
     def sum_over_agents(self, tensor: Tensor) -> Tensor:
         """Sum a tensor over the agents that compute the current step together."""
         return self._collectives.sum(tensor) if self._collectives else tensor
+
+    def gather(self, tensor: Tensor) -> Tensor:
+        if not self._has_only_common_steps:
+            raise JobError(LOCAL_GATHER_ERROR)
+        is_training = self._loop and (self._loop.model.training or torch.is_grad_enabled())
+        part = self._batch_part() if is_training else None
+        return tensor if part is None else gather(tensor, part)
+
+    @cached_property
+    def _has_only_common_steps(self) -> bool:
+        job = self._context.job
+        is_alone = job.agents.num_requested == 1 and not job.agents.remote
+        is_named = job.strategy != "auto" and parse(job.strategy).has_common_steps
+        return is_alone or job.exact or is_named
+
+    def _batch_part(self) -> BatchPart | None:
+        """Return this agent's part of the current batch, or None if no other agent has a part."""
+        loop, collectives = self.loop, self._collectives
+        if collectives is None or not loop.is_in_step:
+            return None
+        members, strategy = collectives.member.membership.members, collectives.member.strategy
+        if len(members) > 1 and strategy is not None and not strategy.has_common_steps:
+            self.warn(LOCAL_NORM_WARNING)
+        if not collectives.has_peers:
+            return None
+        rank, has_samples = members.index(self.name), not loop.is_discarding
+        return BatchPart(
+            collectives.sum, rank, len(members), has_samples, lambda: loop.batch_weight
+        )
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -154,15 +199,17 @@ class GroupAgent(ScriptAgent):
             return ScriptStatus.STOPPED
         if self._loop.is_over and self.name not in self._worker.membership.members:
             return ScriptStatus.IDLE
-        return ScriptStatus.BEHIND if self._loop.is_behind else ScriptStatus.CURRENT
+        is_behind = self._loop.is_behind or self._state.is_behind
+        return ScriptStatus.BEHIND if is_behind else ScriptStatus.CURRENT
 
     def _file_status(self) -> ScriptStatus:
         """Return the status that decides whether the script may write files.
 
-        An agent without samples has the current weights, but lacks state such as a moving average.
+        An agent that has missed steps has the current weights, but may lack unregistered state.
         The first agent always writes, because a script may save on that agent only.
         """
-        is_idle = self._loop is not None and self._loop.is_idle and not self.is_first
+        has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
+        is_idle = has_gaps and not self.is_first
         status = self.status
         return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
 
@@ -184,8 +231,8 @@ class GroupAgent(ScriptAgent):
                 "epoch."
             )
         epoch = self._loop.num_epochs
-        self._num_agreed = {epoch: self._num_agreed.get(epoch, -1) + 1}
-        return self.agree_on(f"{epoch}.{self._num_agreed[epoch]}", value)
+        self._state.num_agreed[epoch] += 1
+        return self.agree_on(f"{epoch}.{self._state.num_agreed[epoch] - 1}", value)
 
     def agree_on(self, key: str, value: T) -> T:
         """Return the value that the first agent passes for this key."""
@@ -225,6 +272,7 @@ class GroupAgent(ScriptAgent):
             if self.should_stop:
                 return
             yield number
+            self._state.begin_epoch()
 
     def rollouts(
         self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
@@ -232,6 +280,7 @@ class GroupAgent(ScriptAgent):
         super().rollouts(model, optimizer, num, num_steps)  # refuses what it refuses alone
         self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
         self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
+        self.restores_loop = False  # the script steps its own optimizer, so no step is discarded
         follow_script(loop.seen_loss.note)
         self._seeds.separate()
         return self._iterate_rollouts(loop, num)
@@ -265,6 +314,8 @@ class GroupAgent(ScriptAgent):
                 "The script ended without training. It must call coterie.join() and "
                 "me.prepare(...), and iterate over the prepared loader."
             )
+        if isinstance(self._loop.request, StepRequest) and self._loop.is_behind:
+            raise TrainingError(ENDED_BEHIND_ERROR)
         if self._loop.num_step_calls == self._loop.num_ignored_steps:
             self._loop.raise_if_step_was_missed()
             if self._has_left_model_untrained():
@@ -395,14 +446,25 @@ class GroupAgent(ScriptAgent):
             get_granted_cores=make_cores_reader(context.hello.device),
         )
         self._collectives = StepCollectives(worker, context.execute)
-        if context.files:
-            worker.resume(context.files)
+        share_batch_norm(loop.model, self._batch_part)
+        self._carry_state(worker)
         learner.warm_up([0])
         context.send(learner.ready())
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):
             self._schedules.begin(request.data_epoch)
         return request
+
+    def _carry_state(self, worker: Worker) -> None:
+        """Make the script's state a part of the worker's, and resume both from any checkpoint."""
+        if self.restores_loop:
+            has_schedulers = bool(self._schedules.parts)
+            self._state = LoopState(self._registered, self.loop, self.warn, has_schedulers)
+            self.loop.handoff.while_waiting = self._state.waiting
+        worker.script_state = self._state
+        if self._context.files:
+            worker.resume(self._context.files)
+            self._state.has_missed_steps = False  # every agent starts from this checkpoint
 
     def _run_worker(self, worker: Worker) -> None:
         torch.set_num_threads(self._num_threads)  # which each thread has to set

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import pairwise
 from queue import SimpleQueue
@@ -95,6 +95,7 @@ class ThreadHandoff:
         self._requests: SimpleQueue[LoopRequest] = SimpleQueue()
         self._answers: SimpleQueue[Any] = SimpleQueue()
         self.is_finished = False  # whether the worker has ended
+        self.while_waiting: Callable[[Any], AbstractContextManager[object]] = nullcontext
 
     def ask(self, request: LoopRequest) -> Any:
         """Send a request from the worker, and return the response or raise it if it is an error."""
@@ -121,8 +122,9 @@ class ThreadHandoff:
 
     def answer(self, answer: Any) -> LoopRequest:
         """Respond from the script's thread, and wait for the next request."""
-        self._answers.put(answer)
-        return self._requests.get()
+        with self.while_waiting(answer):
+            self._answers.put(answer)
+            return self._requests.get()
 
 
 @dataclass(frozen=True)
@@ -170,6 +172,7 @@ class ScriptLoop:
         self.open_step: OpenStep | None = None
         self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
         self._prefetch: _Prefetch | None = None
+        self.is_ending_step = False  # whether it begins an epoch from within `optimizer.step`
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
@@ -666,8 +669,10 @@ class ScriptLoop:
         self._answer_request(answer)
         if prefetch is None or (step := prefetch.step) is None:
             return
+        self.is_ending_step = True
         while isinstance(self._request, EpochRequest):
             self._request = self.handoff.answer(True)
+        self.is_ending_step = False
         if not isinstance(request := self._request, StepRequest):
             return
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)

@@ -36,6 +36,7 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
+from coterie.planner.exact import approximation_notice, exact_strategies
 from coterie.runs import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
@@ -72,6 +73,17 @@ def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
             "than with the other agents. To train on all agents anyway, set agents.use_all=true."
         )
         run.outbox.log(events.RunWarning(text=text))
+
+
+def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> None:
+    """Say once that `auto` has begun to train with an approximate strategy, even in a trial."""
+    planning = run.planning
+    if planning.requested_strategy or planning.is_approximate:
+        return
+    text = approximation_notice(strategy, num_members)
+    if text and not _optimizer_needs(run)[0]:  # such an optimizer leaves no choice
+        planning.is_approximate = True
+        run.outbox.log(events.Approximate(text=text))
 
 
 def _make_decision(run: Run, cause: str) -> Decision:
@@ -149,12 +161,19 @@ def apply_trial_results(measurements: Measurements, decision: Decision, now_s: f
 
 
 def usable_strategies(run: Run) -> Sequence[Strategy] | None:
-    """Return the strategies that the optimizer supports, or None if it supports all.
+    """Return the strategies that the job and its optimizer allow, or None if they allow all.
 
     An optimizer that needs a closure cannot step on a shared gradient. One with a decaying learning
     rate cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
+    if run.job.exact and needs_local_steps:
+        raise StrategyError(
+            "This optimizer or algorithm takes its own steps on each agent, which does not equal "
+            "training on one machine. Remove `exact`."
+        )
+    if run.job.exact:
+        return exact_strategies(run.world)
     if not (needs_local_steps or forbids_momentum):
         return None
     candidates = candidate_strategies(run.world, needs_local_steps)

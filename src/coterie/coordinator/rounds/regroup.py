@@ -51,6 +51,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     )
     if not only_probes:
         _note_holders(run, present)
+    if run.has_begun:
+        run.progress.late_members |= set(present) - set(membership.group.members)
     group = _next_group(run, present, at_once, must_sync)
     membership.group = group.model_copy(update={"only_probes": only_probes})
     membership.is_aborted, membership.abort_reported_at_s = False, None

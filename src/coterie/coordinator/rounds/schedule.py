@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
+from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.rounds.balance import balance_block
 from coterie.coordinator.state.agents import STUCK_ROUNDS
@@ -53,6 +54,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         return first_round
     membership.has_equal_optimizers &= not strategy.has_local_steps
     run.progress.issued_strategy = repr(strategy)
+    announce_approximation(run, strategy, len(membership.group.members))
     block = messages.Block(
         term=membership.group.version,
         first_round=leased.first_round,

@@ -46,6 +46,7 @@ class TrainingProgress:
         # Remote agents whose scripts have ended before the others.
         self.ended_guests: set[str] = set()
         self.finished_guests: set[str] = set()  # those of them that were told to leave
+        self.late_members: set[str] = set()  # that joined the group during training
         self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
         self.collected_values = CollectedValues()
         self.script_end_reason = ""  # once a loop has ended

@@ -106,7 +106,9 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
         return replace(world, chain=chain, use_all=job.agents.use_all)
 
     claim = cluster.tasks.get(job.name, PrioritizedJob())
-    return JobRequest(job.name, claim.priority, JobOutline(layout, job.until, strategy), world_of)
+    return JobRequest(
+        job.name, claim.priority, JobOutline(layout, job.until, strategy, job.exact), world_of
+    )
 
 
 def approximate_layout(num_values: int) -> Layout:

@@ -1,0 +1,136 @@
+"""Runs a training function on several agents in threads, each with a fixed list of orders."""
+
+import threading
+from collections import deque
+from pathlib import Path
+from queue import Queue
+
+from coterie.agents.runtime import effects
+from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.errors import Aborted
+from coterie.launch.choose_trainer import script_job
+from coterie.transport.control import messages
+from coterie.transport.control.file_chunks import FileAssembler
+
+PATIENCE_S = 30
+STOP = messages.Stop(reason="enough")
+
+
+def group(version, names, **fields):
+    return messages.Membership(version=version, members=tuple(names), store_endpoint="", **fields)
+
+
+def offer(version, epoch):
+    return messages.OfferEpoch(group_version=version, data_epoch=epoch)
+
+
+def steps(version, first, stop, shares, per_epoch=4):
+    """Return the orders for the steps in `range(first, stop)`, counted over all epochs."""
+    orders, size = [], sum(shares.values())
+    for step in range(first, stop):
+        epoch, at = divmod(step, per_epoch)
+        block = messages.Block(
+            term=version,
+            first_round=step + 1,
+            data_epoch=epoch,
+            spans=((at * size, (at + 1) * size),),
+            shares=shares,
+            every=1,
+            grid=size,
+            strategy="chain(Reduce())",
+            hands_out=False,
+        )
+        orders += [block] if at else [offer(version, epoch), block]
+    return orders
+
+
+class ThreadAgent(threading.Thread):
+    """An agent that fails when it has no orders left, which aborts the others' collectives."""
+
+    def __init__(self, name, orders, links, train, files, settings):
+        super().__init__(name=name, daemon=True)
+        self.orders, self.links, self.train = deque(orders), links, train
+        self.sent, self.members, self.result, self.error = [], (), None, None
+        hello = messages.Hello(name=name, pid=1, cores=1, memory_bytes=1, device="cpu", endpoint="")
+        job = script_job(Path(__file__), [], {"agents": 2, "exact": True, **settings})
+        self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.sent.append, str))
+
+    def run(self):
+        try:
+            self.result = self.train(self.me)
+            self.me.end()
+        except SystemExit:
+            pass
+        except Exception as error:
+            self.error = error
+        for peer in self.members:
+            self.links[self.name, peer].put(None)
+
+    def execute(self, effect):
+        match effect:
+            case effects.ReceiveMessage():
+                return (self.orders or deque([messages.Stop(reason="", at_once=True)])).popleft()
+            case effects.Compute(run, _) | effects.AwaitUserLoop(run):
+                return run()
+            case effects.SendMessage(message):
+                self.sent.append(message)
+            case effects.SendInBackground(make):
+                self.sent.extend(make())
+            case effects.ShareValue(key, _):
+                return f'"{key}"'
+            case effects.Now():
+                return 0.0
+        return self.communicate(effect)
+
+    def communicate(self, effect):
+        match effect:
+            case effects.FormGroup(membership):
+                self.members = membership.members
+            case effects.AllGather(vector_N):
+                return self.gather(vector_N)
+            case effects.AllReduce(vector_N) | effects.SumWithinStep(vector_N):
+                first, *others = self.gather(vector_N)
+                return sum(others, first)
+            case effects.SendTensor(peer, vector_N):
+                self.links[self.name, peer].put(vector_N.clone())
+            case effects.ReceiveTensor(peer, _):
+                return self.receive(peer)
+        return None
+
+    def gather(self, vector_N):
+        for peer in set(self.members) - {self.name}:
+            self.links[self.name, peer].put(vector_N.clone())
+        return [vector_N if peer == self.name else self.receive(peer) for peer in self.members]
+
+    def receive(self, peer):
+        link = self.links[peer, self.name]
+        if (value := link.get(timeout=PATIENCE_S)) is None:
+            link.put(None)
+            raise Aborted(f"{peer} has failed")
+        return value
+
+    @property
+    def warnings(self):
+        return [each.text for each in self.sent if isinstance(each, messages.DataWarning)]
+
+    @property
+    def checkpoint(self):
+        assembler = FileAssembler()
+        for each in self.sent:
+            if isinstance(each, messages.StateChunk):
+                assembler.add(each)
+        return assembler.files
+
+
+def run_agents(train, orders, files=None, **settings):
+    """Run `train(me)` on an agent for each list of orders, and return the agents."""
+    links = {(a, b): Queue() for a in orders for b in orders}
+    agents = [ThreadAgent(*each, links, train, files or {}, settings) for each in orders.items()]
+    for agent in agents:
+        agent.start()
+    for agent in agents:
+        agent.join(PATIENCE_S)
+        if agent.error:
+            raise agent.error
+        assert not agent.is_alive()
+    return agents
