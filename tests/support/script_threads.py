@@ -1,5 +1,6 @@
 """Runs a training function on several agents in threads, each with a fixed list of orders."""
 
+import gc
 import threading
 from collections import deque
 from pathlib import Path
@@ -12,7 +13,8 @@ from coterie.launch.choose_trainer import script_job
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 
-PATIENCE_S = 30
+PATIENCE_S = 120
+TURN = threading.Lock()  # agents take turns, because they share the global random generators
 STOP = messages.Stop(reason="enough")
 
 
@@ -56,6 +58,7 @@ class ThreadAgent(threading.Thread):
         self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.sent.append, str))
 
     def run(self):
+        TURN.acquire()
         try:
             self.result = self.train(self.me)
             self.me.end()
@@ -63,8 +66,10 @@ class ThreadAgent(threading.Thread):
             pass
         except Exception as error:
             self.error = error
-        for peer in self.members:
-            self.links[self.name, peer].put(None)
+        for (sender, _), link in self.links.items():
+            if sender == self.name:
+                link.put(None)
+        TURN.release()
 
     def execute(self, effect):
         match effect:
@@ -104,7 +109,12 @@ class ThreadAgent(threading.Thread):
 
     def receive(self, peer):
         link = self.links[peer, self.name]
-        if (value := link.get(timeout=PATIENCE_S)) is None:
+        TURN.release()
+        try:
+            value = link.get(timeout=PATIENCE_S)
+        finally:
+            TURN.acquire()
+        if value is None:
             link.put(None)
             raise Aborted(f"{peer} has failed")
         return value
@@ -126,6 +136,7 @@ def run_agents(train, orders, files=None, **settings):
     """Run `train(me)` on an agent for each list of orders, and return the agents."""
     links = {(a, b): Queue() for a in orders for b in orders}
     agents = [ThreadAgent(*each, links, train, files or {}, settings) for each in orders.items()]
+    gc.freeze()  # the search for schedulers would otherwise visit all imported modules
     for agent in agents:
         agent.start()
     for agent in agents:

@@ -288,11 +288,9 @@ class _GoodputCache:
 def _joint_goodput_per_s(cluster: Cluster, request: JobRequest, machines: DeviceNames) -> float:
     """Return a job's goodput on all of these machines, or 0 if it does not fit."""
     outline = request.outline
-    candidates = (outline.requested_strategy,) if outline.requested_strategy else None
     try:
-        best = best_on_all_devices(
-            request.build_world(cluster, machines), outline.layout, candidates
-        )
+        world = request.build_world(cluster, machines)
+        best = best_on_all_devices(world, outline.layout, outline.candidates(world))
     except JobError:  # `_solo_goodput` reports the reason once, for all machines
         return 0.0
     return best.goodput_per_s if best else 0.0

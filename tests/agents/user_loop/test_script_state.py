@@ -162,13 +162,14 @@ def test_a_late_agent_does_not_overwrite_state_that_nobody_registered(tmp_path):
             for batch in loader:
                 take_step(model, optimizer, batch)
                 keys.append(me.agree(0))
+        (tmp_path / me.name).write_text("saved by an agent that took every step")
+        with me.running():
+            torch.save(keys, tmp_path / me.name)
         return keys
 
     first, late = late_start(train, 10)
-    for agent in (first, late):
-        with agent.me.running():
-            torch.save(agent.result, tmp_path / "keys.pt")
-    assert len(torch.load(tmp_path / "keys.pt")) == 16
+    assert len(torch.load(tmp_path / "a")) == 16
+    assert (tmp_path / "b").read_text().startswith("saved by an agent")
     assert late.result[-6:] == first.result[-6:]
 
 

@@ -51,7 +51,7 @@ def train(me, loss=squared, norm=nn.Identity, accumulate=1):
         loss(me, model(inputs), labels).backward()
         optimizer.step()
         optimizer.zero_grad()
-    return model.state_dict()
+    return {name: value for name, value in model.state_dict().items() if value.is_floating_point()}
 
 
 def assert_as_alone(agents, loss, norm, **options):

@@ -113,6 +113,7 @@ class BatchOrder:
     ) -> None:
         self._samples, self._accumulate, self._seed = samples, accumulate, seed
         self._report, self._reported_epoch = report, -1
+        self.has_coupled_samples = False  # whether agents compute on each whole batch together
         self.keeps_plain_batches = False  # see `SharedLoader.keep_plain_batches`
         batcher: Any = loader.batch_sampler
         self.is_regular = type(batcher) is BatchSampler  # only the last batch may be smaller
@@ -202,7 +203,7 @@ class BatchOrder:
         num_parts = len(batches) if self.keeps_plain_batches else self._accumulate
         is_short = len(own) < num_parts or min(map(len, own)) < min_samples
         may_mix = self.is_regular and not self.keeps_plain_batches and num_samples > 1
-        if positions and is_short and may_mix:
+        if positions and is_short and may_mix and not self.has_coupled_samples:
             indices = [index for part in own for index in part]
             return StepBatches(split_step(indices, num_parts, min_samples).parts, number)
         filler = MicroBatch(next(filter(None, own), self.filler())[:NUM_FILLER], scale=0.0)

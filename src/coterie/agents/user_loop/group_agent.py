@@ -159,10 +159,10 @@ class GroupAgent(ScriptAgent):
             self.warn(LOCAL_NORM_WARNING)
         if not collectives.has_peers:
             return None
-        rank, has_samples = members.index(self.name), not loop.is_discarding
-        return BatchPart(
-            collectives.sum, rank, len(members), has_samples, lambda: loop.batch_weight
-        )
+        if loop.order is not None:
+            loop.order.has_coupled_samples = True
+        rank, num_copies = members.index(self.name), _num_copies(loop)
+        return BatchPart(collectives.sum, rank, len(members), num_copies, lambda: loop.batch_weight)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -446,7 +446,8 @@ class GroupAgent(ScriptAgent):
             get_granted_cores=make_cores_reader(context.hello.device),
         )
         self._collectives = StepCollectives(worker, context.execute)
-        share_batch_norm(loop.model, self._batch_part)
+        if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
+            loop.order.has_coupled_samples = True
         self._carry_state(worker)
         learner.warm_up([0])
         context.send(learner.ready())
@@ -473,6 +474,15 @@ class GroupAgent(ScriptAgent):
             raise TrainingError(reason)
         if worker.raised_reason:
             raise AgentFailed(worker.raised_reason)
+
+
+def _num_copies(loop: ScriptLoop) -> int:
+    """Return how often the current batch holds each sample. BatchNorm needs a lone one twice."""
+    if loop.is_discarding:
+        return 0
+    batch = loop.open_step.current if loop.open_step else None
+    is_doubled = batch and batch.copies == len(batch.indices) == 2 and len(set(batch.indices)) == 1
+    return 2 if is_doubled else 1
 
 
 def is_machine_error(error: Exception) -> bool:

@@ -47,6 +47,7 @@ class ObservedState:
         self._model, self._accumulate = model, accumulate
         self.counters: dict[Key, StepCounter] = {}
         self._results: dict[Key, Any] = {}
+        self.reassigned: set[Key] = set()  # the results that are not changed in place
         self._first_values: dict[Key, float] = {}  # the checksums of results that may be constant
         self._num_steps = 0
         self.has_gap = False  # whether the next step does not simply follow the latest one
@@ -69,14 +70,19 @@ class ObservedState:
             self.find_results(variables)
         for key in self._results:
             if variable := variables.get(key):
-                self._results[key] = variable.value
+                self._note_result(key, variable.value)
+
+    def _note_result(self, key: Key, value: object) -> None:
+        if _is_number(value) or self._results.get(key, value) is not value:
+            self.reassigned.add(key)
+        self._results[key] = value
 
     def find_results(self, variables: ScriptVariables) -> None:
         """Search for results, including those that the script has created since the last search."""
         copies = WeightCopies(self._model)
         for key, value in variables.search():
             if copies.matches(value) or ("best" in key[-1].lower() and _is_number(value)):
-                self._results[key] = value
+                self._note_result(key, value)
                 if self._num_steps <= 1:
                     self._first_values.setdefault(key, _checksum(value))
 

@@ -163,6 +163,7 @@ class LoopState(ScriptState):
             "settings": self._read_settings(),
             "edits": dict(self._num_edits),
             "counters": [(key, asdict(each)) for key, each in self._observed.counters.items()],
+            "reassigned": sorted(self._observed.reassigned),
             "results": self._observed.results_state(self._registered.objects),
         }
 
@@ -233,7 +234,7 @@ class LoopState(ScriptState):
         assert state is not None
         results = state["results"]
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
-            results = [each for each in results if isinstance(each[2], dict | list)]
+            results = [each for each in results if each[0] not in state["reassigned"]]
         else:
             self._write_settings(state["settings"])
         self._registered.load_state_dict(state["registered"])

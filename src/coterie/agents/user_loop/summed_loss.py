@@ -19,6 +19,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from coterie.agents.user_loop.whole_batch import GATHERED
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
 
@@ -98,7 +99,7 @@ def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
         found = list(_terms(waiting, num_samples))
     except AttributeError:
         return LossTerms([], has_means=True)
-    sums = [term for term in found if term is not None]
+    sums = [term for term in found if term is not None and not _is_gathered(term.node)]
     return LossTerms(sums, has_means=len(sums) < len(found), is_complete=not waiting)
 
 
@@ -124,6 +125,18 @@ def _terms(waiting: list[SummedTerm], num_samples: int) -> Iterator[SummedTerm |
         elif kind == "Mean" or _depends_on_samples(node):
             yield None
     yield None
+
+
+def _is_gathered(node: Any) -> bool:
+    """Return whether a sum has all its samples from `me.gather`, so that it is already complete."""
+    waiting, seen = [node], {node}
+    while waiting:
+        if _kind(below := waiting.pop()) == "AccumulateGrad" and below.variable.numel() > 1:
+            return False  # a single value may be a learned temperature
+        if not below.metadata.get(GATHERED):
+            waiting += (children := set(_children(below)) - seen)
+            seen |= children
+    return any(each.metadata.get(GATHERED) for each in seen)
 
 
 def _kind(node: Any) -> str:

@@ -11,11 +11,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+
+GATHERED = "coterie.gathered"  # marks the result of `gather` in the autograd graph
 
 
 @dataclass(frozen=True)
@@ -25,8 +27,12 @@ class BatchPart:
     sum_over_agents: Callable[[Tensor], Tensor]
     rank: int
     num_agents: int
-    has_samples: bool  # False if the agent computes on a batch that does not count
+    num_copies: int  # of each sample, which is 0 if the batch does not count
     get_weight: Callable[[], float]  # a script may state it after the forward pass
+
+    def counted_rows(self, tensor: Tensor) -> Tensor:
+        """Return each of this agent's samples once."""
+        return tensor[: len(tensor) // self.num_copies if self.num_copies else 0]
 
 
 class _SumOverAgents(torch.autograd.Function):
@@ -37,7 +43,7 @@ class _SumOverAgents(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        weight = ctx.part.get_weight() if ctx.part.has_samples else 0.0
+        weight = ctx.part.get_weight() if ctx.part.num_copies else 0.0
         nothing = torch.zeros_like(gradient)
         total = ctx.part.sum_over_agents(gradient * weight if weight else nothing)
         return total / weight if weight else nothing, None
@@ -50,7 +56,7 @@ def _sum(tensor: Tensor, part: BatchPart) -> Tensor:
 
 def gather(tensor: Tensor, part: BatchPart) -> Tensor:
     """Concatenate the agents' tensors, which may differ in their first dimension."""
-    own = tensor if part.has_samples else tensor[:0]
+    own = part.counted_rows(tensor)
     sizes_A = torch.zeros(part.num_agents, dtype=torch.int64)
     sizes_A[part.rank] = len(own)
     sizes = part.sum_over_agents(sizes_A).tolist()
@@ -62,7 +68,10 @@ def gather(tensor: Tensor, part: BatchPart) -> Tensor:
         own.new_zeros(sum(some), *own.shape[1:])
         for some in (sizes[: part.rank], sizes[part.rank + 1 :])
     )
-    return _sum(torch.cat([before, own, after]), part).to(tensor.dtype)
+    whole = _sum(torch.cat([before, own, after]), part).to(tensor.dtype)
+    if (node := cast("Any", whole.grad_fn)) is not None:
+        node.metadata[GATHERED] = True
+    return whole
 
 
 def batch_norm(layer: nn.SyncBatchNorm, inputs: Tensor, part: BatchPart) -> Tensor:
@@ -71,7 +80,7 @@ def batch_norm(layer: nn.SyncBatchNorm, inputs: Tensor, part: BatchPart) -> Tens
     values = inputs.to(torch.promote_types(inputs.dtype, torch.float32))
     # Double precision keeps the variance accurate when the mean is large.
     var_C, mean_C = (each.cpu().double() for each in torch.var_mean(values, dims, correction=0))
-    own_count = part.has_samples * inputs.numel() // inputs.shape[1]
+    own_count = part.counted_rows(inputs).numel() // inputs.shape[1]
     moments = torch.stack([torch.ones_like(mean_C), mean_C, var_C + mean_C.square()])
     sums = _sum(moments * own_count, part)
     count = max(1.0, sums[0, 0].item())
@@ -100,12 +109,13 @@ def _update_running_statistics(layer: nn.SyncBatchNorm, mean_C: Tensor, var_C: T
 _shared_layers: WeakKeyDictionary[nn.Module, Callable[[], BatchPart | None]] = WeakKeyDictionary()
 
 
-def share_batch_norm(model: nn.Module, get_part: Callable[[], BatchPart | None]) -> None:
-    """Make a model's `SyncBatchNorm` layers use the whole batch whenever there is a part."""
-    for layer in model.modules():
-        if isinstance(layer, nn.SyncBatchNorm):
-            _patch_forward()
-            _shared_layers[layer] = get_part
+def share_batch_norm(model: nn.Module, get_part: Callable[[], BatchPart | None]) -> bool:
+    """Make a model's `SyncBatchNorm` layers use the whole batch, and return whether it has any."""
+    layers = [layer for layer in model.modules() if isinstance(layer, nn.SyncBatchNorm)]
+    for layer in layers:
+        _patch_forward()
+        _shared_layers[layer] = get_part
+    return bool(layers)
 
 
 @functools.cache
