@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Protocol
+from typing import Literal, Protocol
 
 from torch import nn
 from torch.optim import Optimizer
@@ -15,6 +15,7 @@ from coterie.leases import Lease, clip_spans, cut_round
 
 # Expected samples of this step and of later ones; computed only where batches are prefetched.
 UpcomingBatches = Callable[[], Sequence[Sequence[int]]]
+Successor = Literal["next step", "same step", "end of epoch"]
 # Receives the number of a round that begins, the name of this agent, and the leases of all agents.
 CountRound = Callable[[int, str, Mapping[str, Lease]], None]
 
@@ -49,10 +50,20 @@ class RoundPlan:
 
     def positions(self, number: int, num_positions: int) -> list[int]:
         """Return this agent's positions in a step, if the shares stay as they are."""
-        step = number * self.grid, min((number + 1) * self.grid, num_positions)
-        leases = cut_round([step], {name: lease.batch for name, lease in self.leases.items()})
+        leases = self._leases_at(number, num_positions)
         spans = leases[self.agent].spans if self.agent in leases else ()
         return [position for start, stop in spans for position in range(start, stop)]
+
+    def has_agents_of(self, earlier: RoundPlan, num_positions: int) -> bool:
+        """Return whether an earlier round's shares would give samples to the same agents."""
+        expected = earlier._leases_at(self.last_step, num_positions)
+        return expected.keys() == self.leases.keys() and all(
+            bool(lease.spans) == bool(expected[name].spans) for name, lease in self.leases.items()
+        )
+
+    def _leases_at(self, number: int, num_positions: int) -> dict[str, Lease]:
+        step = number * self.grid, min((number + 1) * self.grid, num_positions)
+        return cut_round([step], {name: lease.batch for name, lease in self.leases.items()})
 
 
 class LoopEnded(CoterieError):
@@ -93,8 +104,17 @@ class UserLoop(Protocol):
     def expect_read_ahead(self) -> None:
         """Tell the loop that the same script has read ahead on another agent."""
 
-    def idle_step(self, data_epoch: int) -> None:
-        """Let the loop take a step on batches that do not count, and leave no gradient."""
+    def idle_step(self, data_epoch: int, followed_by: Successor = "next step") -> None:
+        """Let the loop take a step on batches that do not count, and leave no gradient.
+
+        `followed_by` says what a loop receives if it prefetches during that step.
+        """
+
+    def holds_wrong_batch(self, data_epoch: int) -> bool:
+        """Return whether the loop has prefetched a batch that does not fit the current round."""
+
+    def undo_turns(self) -> None:
+        """Undo the optimizer steps that the loop has taken in a round that is cancelled."""
 
     @property
     def weight(self) -> float | None:

@@ -158,7 +158,8 @@ def test_alone_a_step_is_due_at_the_end_of_an_epoch() -> None:
     loader = AccumulatingLoader(DataLoader([1, 2, 3]), 2, nn.Identity(), MicroBatchWeights(list, 2))
     due = []
     for _ in loader:
-        due.append(loader.is_due)
+        with loader.backward(torch.zeros(())):
+            due.append(loader.is_due)
         loader.is_gradient_used = loader.is_due
     assert due == [False, True, True]
 

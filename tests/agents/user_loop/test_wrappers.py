@@ -71,9 +71,9 @@ def test_data_that_agents_cannot_share_is_refused(loader: Any, words: str) -> No
         PreparedObjects(model, optimizer, loader).validated()
 
 
-@pytest.mark.parametrize("extra", [nn.Linear(1, 1), torch.ones(1), DataLoader(PAIRS)])
-def test_two_models_or_loaders_and_other_objects_are_refused(extra: Any) -> None:
-    with pytest.raises(JobError, match=r"takes one model, its optimizers, .* got Linear, SGD"):
+@pytest.mark.parametrize("extra", [torch.ones(1), DataLoader(PAIRS)])
+def test_two_loaders_and_other_objects_are_refused(extra: Any) -> None:
+    with pytest.raises(JobError, match=r"takes models, their optimizers, .* got Linear, SGD"):
         PreparedObjects.of((*things(), extra))
 
 

@@ -392,6 +392,8 @@ class GroupMember:
         """Give up the pending contribution, because its round will be computed again."""
         if self.pending is not None and self.script_state and self.repeats_aborted_steps:
             self.script_state.repeat_step()
+        if self.pending is not None and (user_loop := self.learner.setup.user_loop) is not None:
+            user_loop.undo_turns()
         self.drop_pending()
 
     def drop_pending(self) -> None:

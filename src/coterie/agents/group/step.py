@@ -71,6 +71,7 @@ def train_round(
     if strategy.exchange.quorum and (yield from _accept_closed_round(member, round_number, leases)):
         return Outcome.COMMITTED
     work = begin_round(member, round_number, data_epoch, leases)
+    yield from _replace_prefetched_batch(member, data_epoch)
     update_N = yield from compute(member, work)
     if isinstance(update_N, Outcome):
         return update_N
@@ -133,6 +134,21 @@ def begin_round(
     work.excess_cost = member.learner.excess_cost(index for batch in batches for index in batch)
     member.batch_in_progress = min(lease.batch, work.num_samples)
     return work
+
+
+def _replace_prefetched_batch(member: GroupMember, data_epoch: int) -> EffectGenerator[None]:
+    """Let a script use up a batch that it fetched for an earlier group, in a step that is void."""
+    loop = member.learner.setup.user_loop
+    if loop is None or not (member.repeats_aborted_steps and loop.holds_wrong_batch(data_epoch)):
+        return
+
+    def refetch() -> None:
+        with suppress(StepSkipped, LoopEnded):  # the next request finds an ended loop too
+            loop.idle_step(data_epoch, followed_by="same step")
+
+    yield effects.AwaitUserLoop(refetch)
+    if member.script_state is not None:
+        member.script_state.repeat_step()
 
 
 def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:

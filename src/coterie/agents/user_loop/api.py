@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
-from coterie.agents.user_loop.micro_batches import MicroBatchWeights
+from coterie.agents.user_loop.drawn_batches import DrawnSamples, drawn_loader
+from coterie.agents.user_loop.gradient_accumulation import AccumulatingLoader, wrap_for_accumulation
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.proxies import step_loader
 from coterie.agents.user_loop.registered_state import RegisteredState
@@ -166,15 +166,19 @@ class ScriptAgent(ABC):
         accumulate: int = 1,
         reduction: Reduction = "auto",
         check_data: bool = True,
+        stable_shares: bool | None = None,
     ) -> tuple[Any, ...]:
-        """Share a model, its optimizers, a DataLoader and any schedulers among the agents.
+        """Share models, their optimizers, a DataLoader and any schedulers among the agents.
 
         Args:
-            things: The model, its optimizers, the training loader and any schedulers.
+            things: The models, their optimizers, the training loader and any schedulers.
             accumulate: The number of batches that make one optimizer step.
             reduction: Whether the loss is a "mean" or a "sum" over the batch. By default this is
                 read from the autograd graph, for each term of the loss.
             check_data: Whether agents compare a few samples to check that they have the same data.
+            stable_shares: Whether each agent keeps the same rows of every batch, for a loop that
+                carries state between batches. The default is True for a model with recurrent
+                layers and a loader without `shuffle=True`.
 
         Returns:
             The objects that the script uses in place of `things`, in the same order.
@@ -191,13 +195,35 @@ class ScriptAgent(ABC):
         if not isinstance(accumulate, int) or accumulate < 1:
             raise JobError(f"`accumulate` must be an integer of at least 1, but is {accumulate!r}.")
         prepared = PreparedObjects.of(things)
-        self.things = replace(prepared, reduction=reduction, checks_data=check_data)
+        check_data &= not isinstance(prepared.loader.dataset, DrawnSamples)
+        self.things = replace(
+            prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
+        )
         self.things.model.to(self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start
                 optimizer.load_state_dict(optimizer.state_dict())
         replacements = self._wrap(self.things, accumulate)
+        loader = prepared.loader
+        if isinstance(samples := loader.dataset, DrawnSamples):
+            replacements[id(loader)] = samples.as_function(replacements.get(id(loader), loader))
         return tuple(replacements.get(id(thing), thing) for thing in things)
+
+    def batches(self, get_batch: Callable[..., Any], batch_size: int) -> DataLoader[Any]:
+        """Wrap a function that draws random batches, so that `prepare` takes it as the loader.
+
+        `prepare` then returns a function with the same arguments, which gives this agent's rows of
+        the next batch. Under `torch.no_grad()`, it calls the original function.
+
+        Args:
+            get_batch: A function that returns a tensor, or a tuple, list or dict of tensors. It
+                must draw with the global CPU generator of torch, NumPy or `random`.
+            batch_size: The first dimension of these tensors.
+
+        Returns:
+            The object to pass to `prepare`.
+        """
+        return drawn_loader(get_batch, batch_size)
 
     def register_state(self, **objects: Any) -> None:
         """Register state of the script that has to survive a failure and a resume.
@@ -365,7 +391,7 @@ class SingleAgent(ScriptAgent):
     is_first = True
     should_stop = False
     _max_norm: float | None = None
-    _weights: MicroBatchWeights | None = None
+    _accumulating: AccumulatingLoader | None = None
     _scores: SingleScores | None = None
     _trackers: Sequence[str] = ()
 
@@ -377,8 +403,8 @@ class SingleAgent(ScriptAgent):
         self._trackers = installed_trackers(trackers)
 
     def weigh(self, weight: float) -> None:
-        if self._weights is not None:
-            self._weights.state(weight)
+        if self._accumulating is not None:
+            self._accumulating.weigh(weight)
 
     def agree(self, value: T) -> T:
         return value
@@ -415,7 +441,7 @@ class SingleAgent(ScriptAgent):
         needs_wrapping = DeviceLoader.is_needed(loader, self.device)
         wrapped_loader: Any = DeviceLoader(loader, self.device) if needs_wrapping else loader
         if accumulate > 1:
-            replacements, self._weights = wrap_for_accumulation(
+            replacements, self._accumulating = wrap_for_accumulation(
                 prepared, wrapped_loader, accumulate
             )
             return replacements

@@ -115,6 +115,7 @@ class BatchOrder:
         self._report, self._reported_epoch = report, -1
         self.has_coupled_samples = False  # whether agents compute on each whole batch together
         self.keeps_plain_batches = False  # see `SharedLoader.keep_plain_batches`
+        self.keeps_rows = False  # whether an agent needs the same rows of all batches of a step
         batcher: Any = loader.batch_sampler
         self.is_regular = type(batcher) is BatchSampler  # only the last batch may be smaller
         sampler = batcher.sampler if self.is_regular else None
@@ -202,8 +203,8 @@ class BatchOrder:
         num_samples = sum(map(len, batches))
         num_parts = len(batches) if self.keeps_plain_batches else self._accumulate
         is_short = len(own) < num_parts or min(map(len, own)) < min_samples
-        may_mix = self.is_regular and not self.keeps_plain_batches and num_samples > 1
-        if positions and is_short and may_mix and not self.has_coupled_samples:
+        is_pooled = self.is_regular and not self.keeps_plain_batches  # else batches count equally
+        if any(own) and is_short and is_pooled and num_samples > 1 and not self.has_coupled_samples:
             indices = [index for part in own for index in part]
             return StepBatches(split_step(indices, num_parts, min_samples).parts, number)
         filler = MicroBatch(next(filter(None, own), self.filler())[:NUM_FILLER], scale=0.0)
@@ -211,7 +212,7 @@ class BatchOrder:
         for at, (part, batch) in enumerate(zip(own, batches, strict=True)):
             if part:
                 copies = -(-min_samples // len(part))
-                scale = num_samples / num_parts / len(batch) if self.keeps_plain_batches else 1.0
+                scale = 1.0 if is_pooled else num_samples / len(batches) / len(batch)
                 micro_batches[at] = MicroBatch(part * copies, copies, scale)
         return StepBatches(tuple(micro_batches), number, num_samples / self._step_size(number))
 
@@ -231,6 +232,9 @@ class BatchOrder:
         batches = [self.batch(epoch, number) for number in numbers]
         if len(batches) == 1 and len(batches[0]) == size:
             return batches, [[batches[0][offset] for offset in offsets]]
+        if self.keeps_rows and all(len(batch) * len(batches) == size for batch in batches):
+            own = [offset // len(batches) for offset in offsets if offset % len(batches) == 0]
+            return batches, [[batch[row] for row in own] for batch in batches]
         rows = sorted(
             ((row + 0.5) / len(batch), at, row)
             for at, batch in enumerate(batches)

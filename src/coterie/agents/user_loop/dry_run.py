@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.agents.user_loop.drawn_batches import DrawnSamples
 from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.multi_optimizer import Several
 from coterie.agents.user_loop.prefetch import fetch_batch
@@ -114,7 +115,8 @@ def setup_from_script(
     originals = [p for p in prepared.uncompiled_model.parameters() if p.requires_grad]
     is_placed = isinstance(prepared.optimizer, SteppedByScript)  # with tensors of the script
     order = user_loop.order
-    example = next(order.latest_batches()) if order and not order.is_regular else ()
+    is_drawn = isinstance(prepared.samples, DrawnSamples)
+    example = next(order.latest_batches()) if order and (is_drawn or not order.is_regular) else ()
     return LearnerSetup(
         task=DryRunTask(name, prepared, example),
         optimizer=partial(similar_optimizer, prepared.optimizer, originals),
@@ -122,4 +124,5 @@ def setup_from_script(
         device=str(originals[0].device) if is_placed else best_device(),
         seed=seed,
         user_loop=user_loop,
+        stable_shares=prepared.needs_stable_shares,
     )

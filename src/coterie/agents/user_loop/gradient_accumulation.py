@@ -6,14 +6,16 @@ on several agents, whether it calls `step()` after every batch or counts the bat
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import IterableDataset
 
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
@@ -23,12 +25,20 @@ from coterie.agents.user_loop.proxies import (
     OptimizerProxy,
     gradient_versions,
 )
+from coterie.agents.user_loop.read_ahead import BatchTracer, Pace
 from coterie.agents.user_loop.schedules import has_schedule_ended
 from coterie.agents.user_loop.script_calls import Clip, take_over_clipping, wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.tasks.loss_weights import script_weight
 from coterie.training.parameter_vector import named_parameters
+
+
+class _Fetched(NamedTuple):
+    """A batch that the script has fetched."""
+
+    is_last: bool
+    weight: float | None
 
 
 class AccumulatingLoader(LoaderProxy):
@@ -46,6 +56,9 @@ class AccumulatingLoader(LoaderProxy):
         self.is_gradient_used = True  # in a step, or cleared
         self.summed_losses = SummedLosses()
         self._has_run_backward = False  # in the last iteration
+        self._waiting = deque[_Fetched]()  # fetched before the script was done with earlier ones
+        self._is_trained = True  # whether the current batch has had a backward pass
+        self._pace, self._tracer = Pace.UNKNOWN, BatchTracer()
 
     @property
     def is_due(self) -> bool:
@@ -55,28 +68,76 @@ class AccumulatingLoader(LoaderProxy):
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[None]:
         """Leave the gradients of a loss that is a sum over the batch as they are."""
-        with self.summed_losses.scaled(loss, self._current_size, 1.0) as is_sum:
-            self.weights.is_summed, self._has_run_backward = is_sum, True
+        self._advance()
+        if self._waiting and self._pace is Pace.UNKNOWN:
+            self._tracer.trace(loss)
+            if self._tracer.lag == 0:  # the script has skipped the earlier batches
+                self._begin_all()
+            else:
+                self._pace = Pace.AHEAD
+        size, step_size = self._current_size, self._size * self._num_per_step
+        is_ahead = self._pace is Pace.AHEAD and self.weights.stated is None
+        has_step_divisor = is_ahead and self.summed_losses.step_divisor(loss, size, step_size)
+        with self.summed_losses.scaled(loss, size, 1.0) as is_sum:
+            self.weights.is_summed = is_sum or bool(has_step_divisor)
+            self._has_run_backward = self._is_trained = True
             yield
 
+    def weigh(self, weight: float) -> None:
+        """Set the weight of the batch to which the next backward pass belongs."""
+        self._advance()
+        self.weights.state(weight)
+
+    def note_step_call(self, has_closure: bool) -> None:
+        """Stop queueing batches if the script has not fetched any early before its first step."""
+        if has_closure:
+            self._advance()
+        elif self._pace is Pace.UNKNOWN and self._waiting and self._is_trained:
+            self._pace = Pace.AHEAD
+        elif self._pace is Pace.UNKNOWN:
+            self._pace = Pace.ONE_BY_ONE
+            self._begin_all()
+
     def __iter__(self) -> Iterator[Any]:
-        end = object()
-        self.is_gradient_used |= not self._has_run_backward  # earlier batches were only read
+        end, is_skipping = object(), False
+        if not self._has_run_backward:  # earlier batches were only read
+            self.is_gradient_used = True
+            self._waiting.clear()
+        elif self._waiting and not self._waiting[-1].is_last:  # the script left its loop
+            self._waiting.clear()
         self._has_run_backward = False
         try:
             for batch, next_batch in pairwise(chain(self._loader, [end])):
-                if self.is_gradient_used:
-                    self._num_seen = 0
-                    self.weights.reset()
-                self._num_seen += 1
-                self.is_gradient_used, self._is_last = False, next_batch is end
-                self.clips = []
-                self.weights.begin(self._current_size)
-                if (weight := script_weight(self._model, batch)) is not None:
-                    self.weights.state(weight)
+                self._waiting.append(_Fetched(next_batch is end, script_weight(self._model, batch)))
+                if self.is_gradient_used or self._num_seen < self._num_per_step:
+                    self._advance()
+                is_skipping |= len(self._waiting) > self._num_per_step
+                if is_skipping or self._pace is Pace.ONE_BY_ONE:
+                    self._begin_all()
+                if self._pace is Pace.UNKNOWN:
+                    self._tracer.note(batch)
                 yield batch
         finally:
-            self._is_last = True
+            self._is_last |= not self._waiting
+
+    def _advance(self) -> None:
+        if self._waiting and (self._is_trained or self.is_gradient_used):
+            self._begin(self._waiting.popleft())
+
+    def _begin_all(self) -> None:
+        while self._waiting:
+            self._begin(self._waiting.popleft())
+
+    def _begin(self, batch: _Fetched) -> None:
+        if self.is_gradient_used:
+            self._num_seen = 0
+            self.weights.reset()
+        self._num_seen += 1
+        self.is_gradient_used, self._is_trained, self._is_last = False, False, batch.is_last
+        self.clips = []
+        self.weights.begin(self._current_size)
+        if batch.weight is not None:
+            self.weights.state(batch.weight)
 
     @property
     def _size(self) -> int:
@@ -91,7 +152,9 @@ class AccumulatingLoader(LoaderProxy):
         if self._loader.batch_size is None or self._loader.drop_last:
             return self._size
         try:
-            return len(self._loader.dataset) % self._size or self._size
+            is_stream = isinstance(self._loader.dataset, IterableDataset)
+            samples = self._loader.dataset if is_stream else self._loader.sampler
+            return len(samples) % self._size or self._size
         except TypeError:  # a stream
             return self._size
 
@@ -117,6 +180,7 @@ class AccumulatingOptimizer(OptimizerProxy):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step if one is due, and return the closure's value."""
+        self._batches.note_step_call(has_closure=closure is not None)
         is_due, loss = self._batches.is_due, None
         if is_due:
             self._batches.is_gradient_used = True
@@ -166,8 +230,8 @@ class AccumulatingScheduler:
 
 def wrap_for_accumulation(
     prepared: PreparedObjects, loader: Any, num_per_step: int
-) -> tuple[dict[int, Any], MicroBatchWeights]:
-    """Return the wrapper of each prepared object, keyed by its `id`, and the batch weights."""
+) -> tuple[dict[int, Any], AccumulatingLoader]:
+    """Return the wrapper of each prepared object, keyed by its `id`, and that of the loader."""
     named = named_parameters(prepared.uncompiled_model, prepared.optimizer)
     weights = MicroBatchWeights(
         lambda: [p.grad for _, p in named if p.grad is not None], num_per_step
@@ -190,4 +254,4 @@ def wrap_for_accumulation(
         replacements[id(part)] = AccumulatingOptimizer(part, batches)
     for scheduler in prepared.schedulers:
         replacements[id(scheduler)] = AccumulatingScheduler(scheduler, batches)
-    return replacements, weights
+    return replacements, batches

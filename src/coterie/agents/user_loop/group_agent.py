@@ -372,7 +372,7 @@ class GroupAgent(ScriptAgent):
         wrap_backward(loop.backward)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
-        self._optimizers = wrap_optimizers(prepared, loop)
+        self._optimizers = wrap_optimizers(prepared, loop, self.sum_over_agents)
         loader = SharedLoader(
             prepared.loader, loop, self.start_worker, self.device, prepared.samples, self.warn
         )
@@ -407,7 +407,9 @@ class GroupAgent(ScriptAgent):
         def report(data_epoch: int, digest: int) -> None:
             self._context.send(EpochOrder(data_epoch=data_epoch, digest=digest))
 
-        return BatchOrder(prepared.loader, prepared.samples, accumulate, job.seed, report)
+        order = BatchOrder(prepared.loader, prepared.samples, accumulate, job.seed, report)
+        order.keeps_rows = prepared.needs_stable_shares
+        return order
 
     def _share_scheduler(self, scheduler: LRScheduler) -> SharedScheduler:
         assert self._loop is not None

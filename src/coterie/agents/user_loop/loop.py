@@ -7,13 +7,14 @@ the script. Only one of the two threads runs at a time, so they need no locks.
 from __future__ import annotations
 
 import math
+import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +25,7 @@ from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepB
 from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.proxies import OptimizerProxy
 from coterie.agents.user_loop.read_ahead import (
+    LATE_STEP_WARNING,
     STALE_WARNING,
     STRATEGY_ERROR,
     TOO_FAR_ERROR,
@@ -41,12 +43,19 @@ from coterie.training.user_loop import (
     RoundPlan,
     ScriptRaised,
     StepSkipped,
+    Successor,
     UpcomingBatches,
 )
 from coterie.transport.control.messages import UserLoopEnded, WireMessage
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended
+SIZE_MISMATCH = re.compile(r"hidden.*size|batch.size|sizes? of tensor", re.IGNORECASE)
+CARRIED_STATE_WARNING = (
+    "Each agent receives only its part of a batch, whose size can change. If the script carries "
+    "state from batch to batch, pass stable_shares=True to me.prepare, and reset that state when "
+    "its size differs from the batch's, as it does after an agent joins or leaves."
+)
 NO_STEP_ERROR = (
     "The script takes batches from the prepared loader without calling optimizer.step(). If it "
     "skips batches that are smaller than batch_size, remove that check, because each agent "
@@ -60,6 +69,7 @@ class StepRequest:
 
     data_epoch: int
     positions: Sequence[int]  # none in an idle step
+    followed_by: Successor = "next step"
 
 
 @dataclass(frozen=True)
@@ -136,6 +146,14 @@ class _Prefetch:
     num_backward: int | None  # in the open step until then, if all its batches were trained
 
 
+class EarlySteps(Protocol):
+    """Optimizers that may step before the round's exchange."""
+
+    def end_step(self) -> None: ...
+
+    def undo(self) -> None: ...
+
+
 class ScriptLoop:
     """The state of a script's training loop on one agent.
 
@@ -172,7 +190,7 @@ class ScriptLoop:
         self.open_step: OpenStep | None = None
         self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
         self._prefetch: _Prefetch | None = None
-        self.is_ending_step = False  # whether it begins an epoch from within `optimizer.step`
+        self.turns: EarlySteps | None = None
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
@@ -194,8 +212,13 @@ class ScriptLoop:
 
     @property
     def has_single_backward(self) -> bool:
-        """Whether a step takes one batch."""
-        return self.accumulate == 1
+        """Whether a step takes one batch, and its gradient is exchanged only once."""
+        return self.accumulate == 1 and self.turns is None
+
+    @property
+    def has_clips(self) -> bool:
+        """Whether the next gradient will be clipped."""
+        return bool(self._clips) or math.isfinite(self.max_norm)
 
     @property
     def num_positions(self) -> int | None:
@@ -215,13 +238,28 @@ class ScriptLoop:
         """Compute the mean gradient on these samples, and return the loss, or NaN if unknown."""
         return float(self.handoff.ask(StepRequest(data_epoch, indices)))
 
-    def idle_step(self, data_epoch: int) -> None:
+    def idle_step(self, data_epoch: int, followed_by: Successor = "next step") -> None:
         """Let the script take a step on batches that do not count, and leave no gradient."""
         self.optimizer.zero_grad()
         try:
-            self.compute_gradient((), data_epoch)
+            self.handoff.ask(StepRequest(data_epoch, (), followed_by))
         finally:
             self.optimizer.zero_grad()
+
+    def holds_wrong_batch(self, data_epoch: int) -> bool:
+        """Return whether the batches that agents have prefetched do not make up this round's."""
+        held, plan = self._prefetch, self.round_plan
+        if held is None or held.step is None or plan is None:
+            return False
+        place = held.step.data_epoch, held.step.batches.number
+        if held.plan is None or place != (data_epoch, plan.last_step):
+            return True
+        return not plan.has_agents_of(held.plan, self.num_positions or 0)
+
+    def undo_turns(self) -> None:
+        """Undo the optimizer steps that the script has taken in a round that is cancelled."""
+        if self.turns is not None:
+            self.turns.undo()
 
     def request_epoch(self, data_epoch: int) -> bool:
         """End all earlier epochs, and return whether the script begins this one."""
@@ -231,6 +269,8 @@ class ScriptLoop:
         """Apply the clipping that the script requested to the combined gradient."""
         for clip in self._clips:
             clip()
+        if self.open_step is not None:  # a turn, after which the script clips anew
+            self._clips = []
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
 
@@ -328,6 +368,16 @@ class ScriptLoop:
         """The weight of the current batch in the global gradient, comparable between agents."""
         step = self.open_step
         return 0.0 if step is None or self._is_discarding else step.current_weight
+
+    @property
+    def is_ending_step(self) -> bool:
+        """Whether the script waits in `optimizer.step` after it has asked for a further batch."""
+        return self._prefetch is not None and self.open_step is None
+
+    @property
+    def has_ended_iteration(self) -> bool:
+        """Whether the script has prefetched up to the end of its epoch before the step."""
+        return self.reads_ahead and self._prefetch is not None and self._prefetch.step is None
 
     @property
     def newest_step(self) -> OpenStep | None:
@@ -552,6 +602,8 @@ class ScriptLoop:
 
     def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:
         """Report an exception of the script, and wait until the worker has ended."""
+        if self.is_in_step and self.batch_ratio > 1 and SIZE_MISMATCH.search(str(error)):
+            self._warn(CARRIED_STATE_WARNING)
         self._answer_request(ScriptRaised(error, is_certain_elsewhere))
         self._refuse_requests()
 
@@ -628,9 +680,13 @@ class ScriptLoop:
         request, plan = self._request, self.round_plan
         assert isinstance(request, StepRequest)
         number, epoch = self._step_number(request), request.data_epoch
+        if request.followed_by == "end of epoch":
+            return None
         if plan is None or number is None:
             is_last = max(request.positions, default=-1) + 1 == self.num_positions
             return None if is_last else (epoch, None)
+        if request.followed_by == "same step":
+            return epoch, number
         if plan.step_after(number) * self.batch_size < (self.num_positions or 0):
             return epoch, plan.step_after(number)
         return (epoch + 1, 0) if epoch + 1 < self.num_epochs else None
@@ -666,23 +722,32 @@ class ScriptLoop:
     def _end_step(self, answer: float | Exception) -> None:
         """Respond to the worker, and open the next step if the script holds its first batch."""
         prefetch = self._prefetch
-        self._answer_request(answer)
-        if prefetch is None or (step := prefetch.step) is None:
-            return
-        self.is_ending_step = True
-        while isinstance(self._request, EpochRequest):
+        if self.turns is not None:
+            self.turns.end_step()
+        self._close_step()
+        self._prefetch = prefetch  # for the worker to check
+        self._request = self.handoff.answer(answer)
+        while prefetch and prefetch.step and isinstance(self._request, EpochRequest):
             self._request = self.handoff.answer(True)
-        self.is_ending_step = False
-        if not isinstance(request := self._request, StepRequest):
+        self._prefetch = None
+        if prefetch is not None and isinstance(self._request, StepRequest):
+            self._open_prefetched(prefetch, self._request)
+
+    def _open_prefetched(self, prefetch: _Prefetch, request: StepRequest) -> None:
+        if (step := prefetch.step) is None:
+            if request.positions and request.data_epoch < self.num_epochs:
+                self._warn(LATE_STEP_WARNING)
             return
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
         self.open_step, self._clips = step, []
         self.seen_loss.clear()
+        if not request.positions:
+            step.parts = tuple(replace(part, scale=0.0) for part in step.parts)
         step.advance()
-        if prefetch.plan is not None and self.round_plan is not None:
+        if request.positions and prefetch.plan is not None and self.round_plan is not None:
             is_same_step = step.batches.number == self._step_number(request)
             have_all_stayed = prefetch.plan.leases.keys() <= self.round_plan.leases.keys()
-            if not (is_same_step and have_all_stayed and (request.positions or not step.weight)):
+            if not (is_same_step and have_all_stayed):
                 self._warn(STALE_WARNING)
 
     # -- the end of a step ------------------------------------------------------------------------

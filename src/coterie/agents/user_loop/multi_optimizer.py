@@ -1,13 +1,15 @@
 """Supports several optimizers that share one backward pass, and notices unprepared optimizers.
 
 The learner sees one optimizer. The common step is taken once the script has called `step` on all of
-them. A backward pass between these calls is an error, because none has stepped yet.
+them. A backward pass between these calls is an error, because none has stepped yet. Optimizers that
+step in turns are handled in `turns.py`.
 
 An optimizer that was not prepared sees only one agent's gradient, so the agents would drift apart.
 """
 
 from __future__ import annotations
 
+import copy
 import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
@@ -59,8 +61,11 @@ class Several(Optimizer):
 
     def __init__(self, parts: Sequence[Optimizer]) -> None:
         self.parts = tuple(parts)
+        self.due = self.parts  # in the next common step
+        self.stepping: Optimizer | None = None  # during an early step
+        self._saved: dict[Optimizer, tuple[list[Tensor], list[Any]]] = {}  # before early steps
         for one, other in combinations(self.parts, 2):
-            if {id(p) for p in _parameters(one)} & {id(p) for p in _parameters(other)}:
+            if {id(p) for p in parameters_of(one)} & {id(p) for p in parameters_of(other)}:
                 raise JobError(
                     "Two optimizers share a parameter. Give each parameter to one optimizer only."
                 )
@@ -82,9 +87,31 @@ class Several(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         loss = closure() if closure is not None else None
-        for part in self.parts:
+        for part in self.due:
             part.step()
+        self._saved.clear()
         return loss
+
+    def step_early(self, part: Optimizer) -> None:
+        """Step one optimizer ahead of the common step, and keep what is needed to undo that."""
+        if part not in self._saved:
+            parameters = parameters_of(part)
+            states = copy.deepcopy([part.state.get(p) for p in parameters])
+            self._saved[part] = [p.detach().clone() for p in parameters], states
+        self.stepping = part
+        try:
+            part.step()
+        finally:
+            self.stepping = None
+
+    def undo_early_steps(self) -> None:
+        """Restore the parameters and optimizer states of the last common step."""
+        while self._saved:
+            part, (values, states) = self._saved.popitem()
+            for parameter, value, state in zip(parameters_of(part), values, states, strict=True):
+                parameter.data.copy_(value)
+                part.state.pop(parameter, None)
+                part.state.update({} if state is None else {parameter: state})
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         for part in self.parts:
@@ -94,6 +121,7 @@ class Several(Optimizer):
         return {"parts": [part.state_dict() for part in self.parts]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._saved.clear()
         states = state_dict.get("parts", [])
         if len(states) != len(self.parts):
             raise ValueError(
@@ -127,9 +155,9 @@ class JointStep:
         versions = gradient_versions(self._model.parameters())
         if id(part) in self.stepped or (self.stepped and versions != self._gradient_versions):
             raise TrainingError(
-                "The gradients changed between the steps of two optimizers. Coterie does not "
-                "support loops that alternate between optimizers, as a GAN does. Step all "
-                "optimizers after one backward pass, or train on one device."
+                "The gradients changed between the steps of two optimizers. To step them in turns, "
+                "as a GAN does, pass each model to me.prepare separately and do not use "
+                "`accumulate`. Otherwise, step all optimizers after one backward pass."
             )
         self._gradient_versions = versions
         self.stepped.add(id(part))
@@ -179,7 +207,8 @@ def optimizers_of(optimizer: Optimizer) -> tuple[Optimizer, ...]:
     return optimizer.parts if isinstance(optimizer, Several) else (optimizer,)
 
 
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups of an optimizer."""
     return list(chain.from_iterable(group["params"] for group in optimizer.param_groups))
 
 
@@ -214,6 +243,8 @@ class OtherOptimizers:
         loop = self._training_loop()
         if loop is None or loop.num_step_calls > self._num_calls_before:
             return  # it wraps the prepared optimizer
+        if isinstance(loop.optimizer, Several) and loop.optimizer.stepping is not None:
+            return
         name = type(optimizer).__name__
         shared = {id(p) for _, p in named_parameters(loop.model, loop.optimizer)}
         stepped = [p for group in optimizer.param_groups for p in group["params"]]

@@ -31,6 +31,10 @@ STRATEGY_ERROR = (
     "The script fetches the next batch before optimizer.step(), but this run does not know its "
     "batches in advance. Fetch the batch after the step, or start a new run with --exact."
 )
+LATE_STEP_WARNING = (
+    "A failure interrupted the last step of an epoch after the script had read the loader to its "
+    "end. That step is trained at the start of the next epoch, or left out if there is none."
+)
 STALE_WARNING = (
     "The agents or their shares changed after the script had prefetched a batch. That batch was "
     "trained in place of the assigned one, so a few samples were repeated or left out, which "

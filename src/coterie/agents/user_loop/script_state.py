@@ -145,6 +145,7 @@ class LoopState(ScriptState):
                 self.num_agreed[epoch + 1],
             )
             self._step = {"epoch": epoch, "settings": settings, "agreed": num_agreed}
+            self._step["ends_iteration"] = self._loop.has_ended_iteration
 
     def begin_epoch(self) -> None:
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
@@ -185,6 +186,9 @@ class LoopState(ScriptState):
         with suppress(LoopEnded):  # the worker's next request finds that too
             self._take_idle_steps(1, epoch)
             self._take_idle_steps(self._num_steps_to_replay(state), epoch)
+            if state["step"].get("ends_iteration"):
+                with suppress(StepSkipped):
+                    self._loop.idle_step(epoch, followed_by="end of epoch")
             self._load_step(state)
             if state["position"] == BEFORE_BATCH:
                 self._loop.request_epoch(state["epoch"])
@@ -210,7 +214,7 @@ class LoopState(ScriptState):
         variables, num = ScriptVariables(self._frame), 0
         for key, counter in _counters_of(state).items():
             variable = variables.get(key) if counter.is_loop_index and counter.stride else None
-            may_matter = counter.scope != "epoch" or self._sets_rate_in_epochs
+            may_matter = counter.scope != "epoch" or self._sets_rate_in_epochs or self._loop.turns
             if variable and may_matter and type(variable.value) is int:
                 num = max(num, (counter.value - variable.value) // counter.stride)
         return num

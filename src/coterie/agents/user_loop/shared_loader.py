@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
+from coterie.agents.user_loop.drawn_batches import UNTRAINED_ERROR, DrawnSamples
 from coterie.agents.user_loop.loop import ScriptLoop, StartWorker
 from coterie.agents.user_loop.micro_batches import NUM_FILLER, split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
@@ -158,12 +159,17 @@ class SharedLoader(LoaderProxy):
         loop, num_calls = self._loop, self._loop.num_step_calls
         self._latest = None, True
         with loop.discarding():
-            yield self._fetch(indices)
+            for _ in range(loop.accumulate):
+                yield self._fetch(indices)
+                if loop.has_run_backward:  # otherwise it may fetch a whole step first
+                    break
             may_step_later = loop.reads_ahead or (loop.has_run_backward and loop.accumulate > 1)
         return may_step_later or loop.num_step_calls > num_calls
 
     def _unseen_batches(self, seen: list[Sequence[int]]) -> Sequence[Sequence[int]]:
         """Return the other samples, in about as many batches as the loader has left."""
+        if isinstance(self._samples, DrawnSamples):
+            raise JobError(UNTRAINED_ERROR)
         order, num_train = self._loop.order, len(self._samples)
         if order is not None and order.has_sampler:
             counts = Counter(index for indices in seen for index in indices)
@@ -183,8 +189,9 @@ class SharedLoader(LoaderProxy):
     ) -> Generator[Any, None, int | None]:
         """Yield the samples that were not seen, unless the script has trained on the last batch."""
         self._loop.undo_epoch()
-        batches = self._fetch_all(self._unseen_batches(seen))
-        num_read = -1 if has_trained else (yield from self._read(batches))
+        num_read: int | None = -1
+        if not has_trained:
+            num_read = yield from self._read(self._fetch_all(self._unseen_batches(seen)))
         if num_read is not None:
             self._loop.raise_if_step_was_missed()
             return len(seen) + num_read

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.multi_optimizer import (
@@ -27,6 +27,7 @@ from coterie.agents.user_loop.multi_optimizer import (
 from coterie.agents.user_loop.proxies import LoaderProxy
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.agents.user_loop.summed_loss import Reduction
+from coterie.agents.user_loop.turns import Models, SumOverAgents, Turns
 from coterie.errors import JobError
 from coterie.machine.torch_internals import uncompiled
 from coterie.tasks.passes import Streamed, as_map_style
@@ -43,6 +44,7 @@ class PreparedObjects:
     schedulers: tuple[LRScheduler, ...] = ()
     reduction: Reduction = "auto"  # of the loss over a batch
     checks_data: bool = True
+    stable_shares: bool | None = None
 
     @classmethod
     def of(cls, given: tuple[object, ...]) -> PreparedObjects:
@@ -58,15 +60,15 @@ class PreparedObjects:
         loaders = [thing for thing in given if isinstance(thing, DataLoader)]
         schedulers = [thing for thing in given if isinstance(thing, LRScheduler)]
         num_known = len(models) + len(optimizers) + len(loaders) + len(schedulers)
-        are_single = len(models) == len(loaders) == 1
-        if not are_single or not optimizers or num_known < len(given):
+        if len(loaders) != 1 or not models or not optimizers or num_known < len(given):
             names = ", ".join(type(thing).__name__ for thing in given) or "nothing"
             raise JobError(
-                "me.prepare takes one model, its optimizers, one DataLoader and any schedulers, "
+                "me.prepare takes models, their optimizers, one DataLoader and any schedulers, "
                 f"but got {names}. Leave out the loaders that are only used for evaluation."
             )
         optimizer = optimizers[0] if len(optimizers) == 1 else Several(optimizers)
-        return cls(models[0], optimizer, loaders[0], tuple(schedulers))
+        model = models[0] if len(models) == 1 else Models(map(uncompiled, models))
+        return cls(model, optimizer, loaders[0], tuple(schedulers))
 
     @property
     def uncompiled_model(self) -> nn.Module:
@@ -82,6 +84,14 @@ class PreparedObjects:
     def is_stream(self) -> bool:
         """Whether the samples can only be read in order."""
         return isinstance(self.samples, Streamed)
+
+    @property
+    def needs_stable_shares(self) -> bool:
+        """Whether the script may carry the state of each row from one batch to the next."""
+        if self.stable_shares is not None:
+            return self.stable_shares
+        is_recurrent = any(isinstance(m, nn.RNNBase | nn.RNNCellBase) for m in self.model.modules())
+        return is_recurrent and not isinstance(self.loader.sampler, RandomSampler)
 
     def with_own_schedulers(self, held_optimizers: Iterable[Optimizer]) -> PreparedObjects:
         """Return a copy that includes the schedulers that the script did not pass to `me.prepare`.
@@ -135,10 +145,16 @@ class DeviceLoader(LoaderProxy):
         return len(self._loader)
 
 
-def wrap_optimizers(prepared: PreparedObjects, loop: ScriptLoop) -> dict[int, Optimizer]:
+def wrap_optimizers(
+    prepared: PreparedObjects,
+    loop: ScriptLoop,
+    sum_over_agents: SumOverAgents = lambda tensor: tensor,
+) -> dict[int, Optimizer]:
     """Return the wrapper of each of a script's optimizers, keyed by its `id`."""
     if not isinstance(prepared.optimizer, Several):
         return {id(prepared.optimizer): SharedOptimizer(prepared.optimizer, loop)}
     parts = prepared.optimizer.parts
     joint_step = JointStep(prepared.uncompiled_model, loop, len(parts))
+    if isinstance(prepared.model, nn.ModuleList | nn.ModuleDict) and loop.accumulate == 1:
+        joint_step = loop.turns = Turns(loop, prepared.optimizer, sum_over_agents)
     return {id(part): SharedOptimizerPart(part, joint_step) for part in parts}

@@ -1,0 +1,57 @@
+"""The coordinator leases the batches of a script's loader as they are."""
+
+import pytest
+
+from coterie.coordinator.rounds.schedule import issue_block
+from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.runs.checkpoint_writer import ResumeState
+from coterie.transport.control import messages
+from tests.support.coordinator_harness import SCRIPT_JOB, make_job
+
+JOB = {**SCRIPT_JOB, "script": {**SCRIPT_JOB["script"], "order": "loader"}}
+
+
+def test_returned_samples_do_not_shift_later_batches():
+    ledger, shares = SampleLedger(num_train=17), {"a": 5, "b": 3}
+    ledger.lease_batches(shares, 1, 1, max_epochs=1)
+    ledger.commit(1, ("a",))
+    ledger.lease_batches({"a": 8}, 4, 1, max_epochs=1)
+    lease = SampleLedger.from_event(ledger.to_event()).issued[2].leases["a"]
+    assert [lease.samples_in_step(step) for step in range(4)] == [3, 8, 1, 0]
+
+
+def test_every_position_is_trained_once_despite_a_failure(harness):
+    h = harness(**JOB)
+    h.num_script_epochs = 2
+    h.run_until_training().kill("b")
+    h.run_to_end()
+    assert {block["grid"] for block in h.events_of("block")} == {h.run.job.batch}
+    assert h.times_trained() == {0: {1}, 1: {1}}
+
+
+@pytest.mark.parametrize(("stored", "order"), [({}, "shuffled"), ({"order": "loader"}, "loader")])
+def test_a_resumed_run_keeps_its_order(stored, order):
+    resume = ResumeState(meta={"job": {"script": stored}, "round": 1}, files={})
+    assert Run(make_job(**JOB), 2, resume).make_welcome().job["script"]["order"] == order
+
+
+def test_samplers_that_disagree_end_the_run(harness):
+    h = harness(**JOB)
+    h.num_script_epochs = 2
+    h.run_until_training()
+    for name, digest in {"a": 1, "b": 1, "c": 2}.items():
+        h.send(name, messages.EpochOrder(data_epoch=0, digest=digest))
+    assert "different batches on a and c in epoch 1" in h.run_to_end().run.failure
+
+
+@pytest.mark.parametrize("is_stable", [False, True])
+def test_stable_shares_do_not_follow_the_plan(harness, is_stable):
+    h = harness(**JOB)
+    h.num_script_epochs = 2
+    h.run_until_training()
+    member, before = h.run.membership.members["a"], h.run.progress.script_shares
+    member.ready = member.ready.model_copy(update={"stable_shares": is_stable})
+    planned = {**before, "a": before["a"] - 1, "b": before["b"] + 1}
+    issue_block(h.run, planned)
+    assert h.run.progress.script_shares == (before if is_stable else planned)
