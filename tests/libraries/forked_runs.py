@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
+from coterie.errors import EXIT_REFUSED
 from coterie.runs.event_log import read
 
 SCRIPTS = Path(__file__).with_name("hf_scripts")
@@ -70,8 +71,11 @@ class Runs:
 
         processes = {f"agent-{n}": start(f"agent-{n}") for n in range(num_agents)}
         with ThreadPoolExecutor() as pool:
-            finished = pool.submit(self.desk.finish, up)
+            finished, is_refused = pool.submit(self.desk.finish, up), False
             while wait([finished], timeout=0.2).not_done:
+                if not is_refused and all(p.exitcode == EXIT_REFUSED for p in processes.values()):
+                    is_refused = True
+                    up.send_signal(signal.SIGINT)  # the run would wait for other agents
                 for name, process in processes.items():
                     if num_restarts and process.exitcode == -signal.SIGKILL:
                         processes[name], num_restarts = start(name), num_restarts - 1

@@ -102,9 +102,10 @@ def test_a_stopped_run_resumes(runs: Runs, script: str):
 @long
 @pytest.mark.parametrize("kills", [[], [4]])
 def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[int]):
-    options = {**EVALUATED, "num_train_epochs": 3, "kills": kills}
+    options = {**EVALUATED, "max_steps": 7, "kills": kills}
     assert runs.together(TRAINER, options, "--strategy", "local-sgd(2)").code == 0
-    assert json.loads((runs.shared / "trainer_state.json").read_text())["global_step"] == 9
+    assert json.loads((runs.shared / "trainer_state.json").read_text())["global_step"] == 7
+    assert "left its loop" not in str(runs.events())
     assert ("are not trained" in str(runs.events())) == bool(kills)
 
 
@@ -128,5 +129,5 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
 def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):
     finished = runs.together(script, options, flag)
     assert finished.code != 0
-    assert message in " ".join((finished.err + finished.out).split())
+    assert message in str(runs.events())
     assert "committed" not in {event["kind"] for event in runs.events()}

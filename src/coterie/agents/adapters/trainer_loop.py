@@ -174,6 +174,7 @@ class TrainerLoop(AcceleratedTraining):
         num_skipped = 0 if trainer.args.ignore_data_skip else step % steps_per_epoch * accumulate
         batches = ScriptBatches(loader)
         batches.begin_epoch(step, num_skipped)
+        self.me.max_steps = max(0, trainer.state.max_steps - step)
         self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
         self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
         self._losses.logged_step = step

@@ -108,6 +108,8 @@ class GroupAgent(ScriptAgent):
     shares_schedulers = True  # whether schedulers that were not prepared are found and stepped
     restores_loop = True  # whether a returning script is led to the step that the group has reached
 
+    max_steps = 0  # after which the script ends, if an adapter knows that
+
     def __init__(self, context: ScriptContext) -> None:
         super().__init__()
         self._context = context
@@ -452,7 +454,7 @@ class GroupAgent(ScriptAgent):
             loop.order.has_coupled_samples = True
         self._carry_state(worker)
         learner.warm_up([0])
-        context.send(learner.ready())
+        context.send(learner.ready().model_copy(update={"max_steps": self.max_steps}))
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):
             self._schedules.begin(request.data_epoch)

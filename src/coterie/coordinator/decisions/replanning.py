@@ -31,7 +31,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import handover_fraction, report_delay_s
 from coterie.errors import StrategyError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies, steps_on_own_gradients
+from coterie.planner.candidates import candidate_strategies, has_equal_steps, steps_on_own_gradients
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
@@ -174,10 +174,16 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
         )
     if run.job.exact:
         return exact_strategies(run.world)
+    if _counts_steps(run):
+        return list(filter(has_equal_steps, candidate_strategies(run.world)))
     if not (needs_local_steps or forbids_momentum):
         return None
     candidates = candidate_strategies(run.world, needs_local_steps)
     return [strategy for strategy in candidates if not (forbids_momentum and strategy.momentum)]
+
+
+def _counts_steps(run: Run) -> bool:
+    return any(each.ready and each.ready.counts_steps for each in run.membership.members.values())
 
 
 def _optimizer_needs(run: Run) -> tuple[bool, bool]:
@@ -190,6 +196,8 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(unsupported("closure/strategy", run.job.strategy))
+    if _counts_steps(run) and not has_equal_steps(requested):
+        raise StrategyError(unsupported("counted-steps/strategy", run.job.strategy))
     if forbids_momentum and requested.momentum:
         raise StrategyError(unsupported("falling-rate/strategy", run.job.strategy))
 

@@ -95,7 +95,12 @@ def _block_size(run: Run) -> tuple[int, int]:
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
     num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
-    steps_left = run.job.until.get("steps", math.inf) - run.progress.ledger.num_issued_steps
+    num_issued, limit = run.progress.ledger.num_issued_steps, run.job.until.get("steps", math.inf)
+    # A round ends with a script's last step, so that the script saves synchronised weights.
+    stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
+    if (last_step := max(stated, default=0)) > num_issued:
+        limit = min(limit, last_step)
+    steps_left = limit - num_issued
     if steps_left >= num_rounds * num_steps:
         return num_rounds, num_steps
     steps_left = math.ceil(steps_left)

@@ -119,6 +119,7 @@ class TaskReady(WireMessage):
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
     sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
+    max_steps: Count = 0  # after which a script's loop ends, if that is known
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
 
