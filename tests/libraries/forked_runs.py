@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from coterie.errors import EXIT_REFUSED
 from coterie.runs.event_log import read
 
 SCRIPTS = Path(__file__).with_name("hf_scripts")
@@ -73,7 +72,8 @@ class Runs:
         with ThreadPoolExecutor() as pool:
             finished, is_refused = pool.submit(self.desk.finish, up), False
             while wait([finished], timeout=0.2).not_done:
-                if not is_refused and all(p.exitcode == EXIT_REFUSED for p in processes.values()):
+                have_left = not any(process.is_alive() for process in processes.values())
+                if have_left and not is_refused and "offence" in str(self.events()):
                     is_refused = True
                     up.send_signal(signal.SIGINT)  # the run would wait for other agents
                 for name, process in processes.items():
