@@ -171,6 +171,42 @@ _SCRIPTS = _group(
     _setting("ranks", "It sets the world size of a script that was written for torchrun."),
 )
 
+_LIGHTNING = _group(
+    "lightning",
+    "Lightning scripts",
+    lambda job: False,
+    Restriction(
+        "manual",
+        "manual optimization or optimizers that need a closure",
+        "Coterie shares the steps that the Trainer takes on one gradient.",
+        "Use automatic optimization, or write a plain loop with `me.prepare`.",
+    ),
+    Restriction(
+        "loader",
+        "training data other than the batches of one `DataLoader` with a length",
+        "Agents must know the batches of a step in order to divide them.",
+        "Combine the data in one dataset that has `__len__`.",
+    ),
+    Restriction(
+        "callback",
+        "the tuner, pruning or `StochasticWeightAveraging`",
+        "They take steps or replace parameters outside of the shared training.",
+        "Tune or prune with plain Python, and average weights with `WeightAveraging`.",
+    ),
+    Restriction(
+        "timed-validation",
+        "a duration as `val_check_interval`",
+        "Agents would validate after different steps.",
+        "Give the interval in batches.",
+    ),
+    Restriction(
+        "second-fit",
+        "a second call of `Trainer.fit`",
+        "A run trains one model once.",
+        "Start each training as a run of its own.",
+    ),
+)
+
 _SINGLE_AGENT = _group(
     "single",
     "Jobs with a single local agent",
@@ -616,7 +652,7 @@ _CLUSTERS = _group(
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
-        *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
+        *(*_SCRIPTS, *_LIGHTNING, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS),

@@ -48,13 +48,20 @@ def patch(package: ModuleType) -> None:
     library.patch(csv_writer, "_check_log_dir_exists", _open_csv)
     data = find("trainer.connectors.data_connector", "_DataConnector")
     library.patch(data, "prepare_data", lambda _, run, own: prepare_data_in_turns(run, own))
+    library.patch(find("loops", "_TrainingEpochLoop"), "on_advance_end", _check_stop)
+    library.patch(find("loops", "_FitLoop"), "on_advance_end", _check_stop)
     # Lightning would end the script, and so the run, when one agent is preempted.
     signals = find("trainer.connectors.signal_connector", "_SignalConnector")
     library.patch(signals, "register_signal_handlers", lambda *_: None)
 
 
 def _create(
-    package: Any, library: Library, script: AdaptedScript, create: Original, trainer: Any, **options: Any
+    package: Any,
+    library: Library,
+    script: AdaptedScript,
+    create: Original,
+    trainer: Any,
+    **options: Any,
 ) -> None:
     library.require_supported()
     fit, me = script.state(LightningFit), cast(GroupAgent, script.me)
@@ -91,7 +98,13 @@ def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
 
 
 def _log(
-    script: AdaptedScript, log: Original, module: Any, name: str, value: Any, *args: Any, **options: Any
+    script: AdaptedScript,
+    log: Original,
+    module: Any,
+    name: str,
+    value: Any,
+    *args: Any,
+    **options: Any,
 ) -> None:
     """Keep repeated steps and filler batches out of the metrics of an epoch."""
     fit = script.state(LightningFit)
@@ -115,6 +128,13 @@ def _checkpoint_name(script: AdaptedScript, name_of: Original, *args: Any, **opt
     """Use the first agent's file name, which may contain a metric."""
     folder, name = os.path.split(name_of(*args, **options))
     return str(os.path.join(folder, script.state(LightningFit).agree("file name", name)))
+
+
+def _check_stop(script: AdaptedScript, finish: Original, *args: Any) -> None:
+    """Enclose the end of a batch or an epoch, since no public hook runs after all others."""
+    script.state(LightningFit).agree_on_stop()
+    finish(*args)
+    script.state(LightningFit).agree_on_stop()
 
 
 def _open_csv(script: AdaptedScript, clear: Original, writer: Any) -> None:

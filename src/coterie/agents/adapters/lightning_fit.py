@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -17,7 +16,7 @@ from coterie.agents.adapters.lightning_internals import (
     share_log_version,
     transfer_batch,
 )
-from coterie.agents.adapters.lightning_progress import FitProgress
+from coterie.agents.adapters.lightning_progress import FitProgress, Numbers
 from coterie.agents.adapters.patching import announce_batch_size
 from coterie.agents.adapters.script_batches import ScriptBatches
 from coterie.agents.adapters.shared_steps import SharedSteps
@@ -58,7 +57,10 @@ class LightningFit:
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
         self._parts: list[Part] = []
         self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
-        self._filler = self._filler_output = self._loader = None
+        self._filler_output: Any = None
+        self._loader: DataLoader[Any] | None = None
+        self._step_numbers: Numbers = []  # before the first `training_step` of this step
+        self.may_stop_alone = False  # whether the script sets `trainer.should_stop` itself
         self._num_trainers = 0
 
     def attach(self, me: GroupAgent, package: Any, trainer: Any) -> None:
@@ -95,6 +97,13 @@ class LightningFit:
     def collect(self, topic: str, value: T) -> list[T]:
         """Return the values of all agents."""
         return self.steps.collect(topic, value) if self.is_current else [value]
+
+    def agree_on_stop(self) -> None:
+        """Stop all agents if one has set `trainer.should_stop`, unless it is in a missed step."""
+        if self.has_begun and not self.is_current:
+            self.trainer.should_stop = False
+        elif self.may_stop_alone:
+            self.trainer.should_stop = any(self.collect("stop", bool(self.trainer.should_stop)))
 
     # -- batches ----------------------------------------------------------------------------------
 
@@ -160,6 +169,8 @@ class LightningFit:
 
     def training_step(self, run: Callable[..., Any], batch: Any, *arguments: Any) -> Any:
         """Call the module's `training_step`, but only once for each epoch that was missed."""
+        if not self._arguments:
+            self._step_numbers = self._progress.numbers()
         self._arguments.append(arguments)
         if not self.has_filler:
             return run(batch, *arguments)
@@ -196,7 +207,7 @@ class LightningFit:
         numbers, self.is_repeating = self._progress.numbers(), True
         self.steps.begin_step()
         self._parts = self.steps.divide([part.batch for part in self._parts])
-        self._progress.rewind()
+        self._progress.load_numbers(self._step_numbers)
         optimizer.zero_grad()
         _, is_finite = self._compute(optimizer, partial(self._train_parts, optimizer))
         self._progress.load_numbers(numbers)

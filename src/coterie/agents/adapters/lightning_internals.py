@@ -44,7 +44,9 @@ def prepare_data_in_turns(prepare: Callable[[Any], None], connector: Any) -> Non
 def transfer_batch(trainer: Any, batch: Any) -> Any:
     """Convert a training batch and move it to the device, through the script's hooks."""
     batch = trainer.precision_plugin.convert_input(batch)
-    return trainer.strategy.batch_to_device(trainer.lightning_module._on_before_batch_transfer(batch))
+    return trainer.strategy.batch_to_device(
+        trainer.lightning_module._on_before_batch_transfer(batch)
+    )
 
 
 @contextmanager

@@ -1,0 +1,81 @@
+"""An unchanged Lightning script gives the result that it has without Coterie."""
+
+import csv
+
+import pytest
+import torch
+
+from tests.support.unchanged_runs import UnchangedRuns
+
+pytest.importorskip("lightning", reason="make test-libraries installs it")
+pytestmark = pytest.mark.processes
+long = pytest.mark.long
+
+
+def plain_run(folder, **options):
+    runs = UnchangedRuns(folder, "with_lightning.py", **options)
+    runs.run_plain()
+    return runs
+
+
+def logged(folder, names):
+    (file,) = folder.glob("lightning_logs/*/metrics.csv")
+    rows = csv.DictReader(file.read_text().splitlines())
+    return [float(row[name]) for row in rows for name in names if row[name]]
+
+
+def assert_same_results(runs, *names):
+    runs.assert_equal("weights", "best", "epoch")
+    plain, shared = ({p.relative_to(f) for p in f.rglob("*.ckpt")} for f in (runs.plain, runs.shared))
+    assert shared == plain
+    assert logged(runs.shared, names) == pytest.approx(logged(runs.plain, names), rel=1e-4)
+
+
+def test_fit_stops_early_with_the_plain_weights_although_the_saving_agent_dies(tmp_path):
+    runs = plain_run(tmp_path, patience=3, kills=["1.3"])
+    assert "global batch size of 26" in runs.run_shared("--exact")
+    assert runs.num_kills == 1
+    assert_same_results(runs, "val_loss")
+    assert torch.load(runs.shared / "result.pt")["epoch"] < 8
+
+
+@long
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"package": "pytorch_lightning"},
+        {"trainer": {"limit_train_batches": 3, "val_check_interval": 2, "max_steps": 9}},
+        {"trainer": {"accumulate_grad_batches": 1}, "stop_at": 12},
+    ],
+    ids=["old-name", "limits", "stopped"],
+)
+def test_variants_log_the_plain_metrics(tmp_path, options):
+    runs = plain_run(tmp_path, **options)
+    runs.run_shared("--exact")
+    assert_same_results(runs, "val_loss", "loss_step", "loss_epoch", "accuracy")
+
+
+@long
+def test_an_agent_that_has_returned_saves_the_plain_average(tmp_path):
+    runs = plain_run(tmp_path, kills=["1.evaluation", "7.1"], returns=True, averages=True)
+    runs.run_shared("--exact", num_agents=2, num_restarts=1)
+    assert runs.num_kills == 2
+    assert_same_results(runs, "val_loss")
+
+
+@long
+@pytest.mark.parametrize("num_steps", [6, 7])
+def test_a_run_resumes(tmp_path, num_steps):
+    runs = plain_run(tmp_path)
+    runs.run_shared("--exact", "--set", f"until.steps={num_steps}")
+    runs.run_shared("--exact", "--resume", "runs/with_lightning", "--set", "until.steps=99")
+    runs.assert_equal("weights", "epoch", "best")
+
+
+@long
+def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
+    first = UnchangedRuns(tmp_path / "first", "with_lightning.py", trainer={"max_epochs": 2})
+    first.run_shared("--strategy", "diloco(2)")
+    runs = plain_run(tmp_path, checkpoint=str(next(first.shared.rglob("last.ckpt"))))
+    runs.run_shared("--exact")
+    assert_same_results(runs, "val_loss")

@@ -1,0 +1,85 @@
+"""Runs a DDP or Lightning script with and without Coterie, in processes that share their imports."""
+
+import json
+import multiprocessing
+import os
+import re
+import runpy
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+SCRIPTS = Path(__file__).with_name("unchanged_scripts")
+FORKS = multiprocessing.get_context("forkserver")
+PRELOADED = [__name__, "coterie.cli", "coterie.agents.process", "torch._dynamo", "lightning"]
+PATIENCE_S = 240
+
+
+def _execute(words, log, variables):
+    with log.open("a") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    os.environ.update(variables)
+    os.chdir(log.parent)
+    sys.argv, sys.path[:0] = words, [str(SCRIPTS)]
+    run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
+    run(words[0], run_name="__main__")
+
+
+class UnchangedRuns:
+    """The runs of one script, in the folders `plain` and `shared`."""
+
+    def __init__(self, folder, script, **options):
+        self.plain, self.shared = folder / "plain", folder / "shared"
+        self._script = [SCRIPTS / script, json.dumps(options)]
+        FORKS.set_forkserver_preload(PRELOADED)
+
+    def _fork(self, log, *words, **variables):
+        log.parent.mkdir(parents=True, exist_ok=True)
+        process = FORKS.Process(target=_execute, args=([*map(str, words)], log, variables))
+        process.start()
+        return process
+
+    def run_plain(self, num_ranks=0):
+        ranks = [{"RANK": str(rank), "WORLD_SIZE": str(num_ranks)} for rank in range(num_ranks)]
+        log = self.plain / "script.log"
+        for process in [self._fork(log, *self._script, **each) for each in ranks or [{}]]:
+            process.join(PATIENCE_S)
+            process.kill()
+            assert process.exitcode == 0, log.read_text()
+
+    def run_shared(self, *flags, num_agents=3, num_restarts=0):
+        """Run the script on agents, and return the run's screen."""
+        agents, log = {"local": 0, "remote": num_agents, "use_all": True}, self.shared / "up.log"
+        log.unlink(missing_ok=True)
+        words = ["up", "--listen", "127.0.0.1:0", "--set", f"agents={json.dumps(agents)}", *flags]
+        up, processes = self._fork(log, "coterie.cli", *words, *self._script), {}
+        deadline_s = time.monotonic() + PATIENCE_S
+        try:
+            while up.is_alive() and time.monotonic() < deadline_s:
+                up.join(0.1)
+                found = log.exists() and re.search(r"coterie (join \S+ \S+ \S+)\s", log.read_text())
+                for name in [f"agent-{n}" for n in range(num_agents)] if found else []:
+                    is_dead = name in processes and processes[name].exitcode == -signal.SIGKILL
+                    if name not in processes or (is_dead and num_restarts):
+                        num_restarts -= is_dead
+                        join = [*found[1].split(), "--name", name, "--root", SCRIPTS, "--threads", 1]
+                        processes[name] = self._fork(log.with_stem(name), "coterie.cli", *join)
+            assert up.exitcode == 0, log.read_text()
+        finally:
+            for process in (up, *processes.values()):
+                process.kill()
+                process.join()
+        return log.read_text()
+
+    def assert_equal(self, *keys):
+        plain, shared = (torch.load(each / "result.pt") for each in (self.plain, self.shared))
+        for key in keys:
+            torch.testing.assert_close({key: shared[key]}, {key: plain[key]}, rtol=1e-4, atol=1e-5)
+
+    @property
+    def num_kills(self):
+        return len([*self.shared.glob("killed *")])
