@@ -5,9 +5,10 @@ import csv
 import pytest
 import torch
 
+from tests.agents.user_loop.test_script import Orders, run
 from tests.support.unchanged_runs import UnchangedRuns
 
-pytest.importorskip("lightning", reason="make test-libraries installs it")
+lightning = pytest.importorskip("lightning", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes
 long = pytest.mark.long
 
@@ -26,7 +27,9 @@ def logged(folder, names):
 
 def assert_same_results(runs, *names):
     runs.assert_equal("weights", "best", "epoch")
-    plain, shared = ({p.relative_to(f) for p in f.rglob("*.ckpt")} for f in (runs.plain, runs.shared))
+    plain, shared = (
+        {p.relative_to(f) for p in f.rglob("*.ckpt")} for f in (runs.plain, runs.shared)
+    )
     assert shared == plain
     assert logged(runs.shared, names) == pytest.approx(logged(runs.plain, names), rel=1e-4)
 
@@ -79,3 +82,28 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
     runs = plain_run(tmp_path, checkpoint=str(next(first.shared.rglob("last.ckpt"))))
     runs.run_shared("--exact")
     assert_same_results(runs, "val_loss")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("fit(strategy='fsdp')", "`Trainer(strategy=fsdp)` at train.py:4"),
+        ("fit(strategy='deepspeed_stage_2')", "do not support FSDP, DeepSpeed"),
+        ("model.automatic_optimization = False; fit()", "manual optimization"),
+        ("fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())", "(BatchSizeFinder)"),
+        ("data = [data, data]; fit(strategy='ddp', devices=2)", "one `DataLoader`"),
+        ("L.__version__ = '3.0.0'; fit()", "trains with lightning 3.0.0"),
+    ],
+)
+def test_unsupported_features_are_refused_before_training(tmp_path, monkeypatch, text, message):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(lightning, "__version__", lightning.__version__)
+    monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)
+    head = """import lightning as L, warnings; warnings.simplefilter("ignore")
+from lightning.pytorch.demos.boring_classes import BoringModel
+model = BoringModel(); data = model.train_dataloader()
+def fit(**options): L.Trainer(logger=False, **options).fit(model, data)
+"""
+    orders = Orders()
+    assert message in run(tmp_path, head + text, orders)
+    assert type(orders.sent[-1]).__name__ == "JobRefused"

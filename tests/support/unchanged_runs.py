@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import re
 import runpy
+import shlex
 import signal
 import sys
 import time
@@ -15,7 +16,7 @@ import torch
 SCRIPTS = Path(__file__).with_name("unchanged_scripts")
 FORKS = multiprocessing.get_context("forkserver")
 PRELOADED = [__name__, "coterie.cli", "coterie.agents.process", "torch._dynamo", "lightning"]
-PATIENCE_S = 240
+PATIENCE_S = 70
 
 
 def _execute(words, log, variables):
@@ -66,7 +67,15 @@ class UnchangedRuns:
                     is_dead = name in processes and processes[name].exitcode == -signal.SIGKILL
                     if name not in processes or (is_dead and num_restarts):
                         num_restarts -= is_dead
-                        join = [*found[1].split(), "--name", name, "--root", SCRIPTS, "--threads", 1]
+                        join = [
+                            *shlex.split(found[1]),
+                            "--name",
+                            name,
+                            "--root",
+                            SCRIPTS,
+                            "--threads",
+                            1,
+                        ]
                         processes[name] = self._fork(log.with_stem(name), "coterie.cli", *join)
             assert up.exitcode == 0, log.read_text()
         finally:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import functools
 import linecache
+import math
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 Place = tuple[str, int]  # a file and a line
 Stack = tuple[Place, ...]  # from the innermost call outwards
 _WORLD_SIZE = re.compile(r"world|nproc|\b(n|num)_?(gpu|rank|proc|replica|task|device)", re.I)
+_Node = ast.stmt | ast.expr
 _WHOLE = None  # in place of an element's index
 _Holders = dict[str, frozenset[int | None]]  # the elements that each variable is computed from
 
@@ -28,6 +30,7 @@ class Usage:
     averaged: frozenset[int | None]  # the elements that it divides by the world size
     is_per_rank_total: bool  # whether it divides by the length of one rank's sampler
     divides_loss: bool
+    is_ambiguous: bool  # whether one call reduces both means and totals in turn
     sources: frozenset[tuple[Place, str]]  # the variables that it comes from, with their function
 
     def is_averaged(self, index: int) -> bool:
@@ -43,6 +46,7 @@ class Usage:
 def usage_at(stack: Stack) -> Usage:
     """Follow the tensor of an all-reduce through its function, and the callers that pass it."""
     averaged, sources, is_per_rank = set[int | None](), set[tuple[Place, str]](), False
+    is_ambiguous = False
     is_passed, divides_loss, returned = True, False, list[frozenset[int | None]]()
     for file, line in stack:
         function, statement = locate((file, line))
@@ -52,19 +56,26 @@ def usage_at(stack: Stack) -> Usage:
         holders = dict.fromkeys(given, frozenset[int | None]({_WHOLE}))
         _receive(statement, returned, holders)
         nodes = list(_own_nodes(function))
+        is_listed = _hold_listed(nodes, line, holders)
+        nodes = _while_bound(nodes, line, given)
         _follow_forward([each for each in nodes if each.lineno > line], holders)
         origins = _follow_backward([each for each in nodes if each.lineno < line], given)
         for node, dividend, divisor in _divisions(nodes):
             elements = _elements(dividend, holders)
+            if node.lineno < _last_binding(nodes, line, _variables(dividend) & given):
+                continue
             if node.lineno <= line and _variables(dividend) & origins:
                 elements = elements or frozenset({_WHOLE})
             averaged |= elements if _is_world_size(divisor, file) else set()
             is_per_rank |= bool(elements) and "sampler" in ast.unparse(divisor)
         divides_loss |= _divides_loss([each for each in nodes if each.lineno > line], holders)
+        is_ambiguous |= is_listed and _divides_only_some(
+            nodes, holders.keys() & origins - given, file
+        )
         sources |= {((file, getattr(function, "lineno", 0)), name) for name in origins}
         is_passed = _is_helper(function, nodes, origins)
         returned = _returned(nodes, holders)
-    return Usage(frozenset(averaged), is_per_rank, divides_loss, frozenset(sources))
+    return Usage(frozenset(averaged), is_per_rank, divides_loss, is_ambiguous, frozenset(sources))
 
 
 @functools.cache
@@ -97,7 +108,7 @@ def locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
     return functions[-1], around[-1] if around else None
 
 
-def _own_nodes(function: ast.AST) -> Iterator[ast.stmt | ast.expr]:
+def _own_nodes(function: ast.AST) -> Iterator[_Node]:
     for child in ast.iter_child_nodes(function):
         if not isinstance(child, ast.FunctionDef | ast.ClassDef):
             if isinstance(child, ast.stmt | ast.expr):
@@ -147,6 +158,43 @@ def _elements(node: ast.AST, holders: _Holders) -> frozenset[int | None]:
     return frozenset().union(*(_elements(each, holders) for each in ast.iter_child_nodes(node)))
 
 
+def _bindings(nodes: Sequence[ast.AST], names: set[str]) -> list[int]:
+    """Return the lines that give one of these variables an unrelated value."""
+    return [
+        node.lineno
+        for node in nodes
+        if isinstance(node, ast.Assign)
+        and ast.unparse(node.targets[0]) in names - _variables(node.value)
+        and ast.unparse(node.value).startswith("torch.")
+    ]
+
+
+def _last_binding(nodes: Sequence[ast.AST], line: int, names: set[str]) -> int:
+    return max((at for at in _bindings(nodes, names) if at < line), default=0)
+
+
+def _while_bound(nodes: Sequence[_Node], line: int, names: set[str]) -> list[_Node]:
+    """Leave out later uses of variables that the script reuses for another tensor."""
+    stop = min((at for at in _bindings(nodes, names) if at > line), default=math.inf)
+    return [each for each in nodes if each.lineno < stop or not _variables(each) & names]
+
+
+def _hold_listed(nodes: Sequence[_Node], line: int, holders: _Holders) -> bool:
+    """Note the variables of a loop such as `for tensor in (loss, correct)`, if there is one."""
+    for loop in nodes:
+        if isinstance(loop, ast.For) and loop.lineno <= line <= (loop.end_lineno or 0):
+            for target, listed in _assignments(loop):
+                if elements := _elements(target, holders):
+                    holders |= dict.fromkeys(_variables(listed), elements)
+                    return True
+    return False
+
+
+def _divides_only_some(nodes: Sequence[_Node], names: set[str], file: str) -> bool:
+    divided = [_variables(a) for _, a, b in _divisions(nodes) if _is_world_size(b, file)]
+    return set() < names & set().union(*divided) < names
+
+
 def _follow_forward(nodes: Sequence[ast.AST], holders: _Holders) -> None:
     for target, value in (pair for node in nodes for pair in _assignments(node)):
         elements = _elements(value, holders)
@@ -191,8 +239,8 @@ def _receive(statement: ast.stmt, returned: list[frozenset[int | None]], holders
 
 
 def _divisions(
-    nodes: Sequence[ast.stmt | ast.expr],
-) -> Iterator[tuple[ast.stmt | ast.expr, ast.expr, ast.expr]]:
+    nodes: Sequence[_Node],
+) -> Iterator[tuple[_Node, ast.expr, ast.expr]]:
     for node in nodes:
         match node:
             case (
@@ -206,7 +254,7 @@ def _divisions(
                 yield node, dividend, divisor
 
 
-def _divides_loss(nodes: Sequence[ast.stmt | ast.expr], holders: _Holders) -> bool:
+def _divides_loss(nodes: Sequence[_Node], holders: _Holders) -> bool:
     """Return whether a loss is divided by the reduced tensor before its backward pass."""
     for call in nodes:
         if isinstance(call, ast.Attribute) and call.attr == "backward":

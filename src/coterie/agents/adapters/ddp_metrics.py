@@ -15,12 +15,17 @@ from typing import Any, TypeVar
 from coterie.agents.adapters.ddp_call_sites import Stack, Usage, usage_at
 from coterie.agents.adapters.unsupported import refuse, script_frames, script_place
 from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.errors import JobError
 
 T = TypeVar("T")
 Values = Sequence[float]
 TOTAL_NOTICE = (
     "The script does not divide the values that it reduces at {place} by the world size, so "
     "Coterie treats them as totals over samples. If they are means, use ReduceOp.AVG."
+)
+AMBIGUOUS_ERROR = (
+    "The loop at {place} reduces both means and totals, which Coterie cannot tell apart. Call "
+    "all_reduce on a separate line for each tensor."
 )
 ESTIMATE_WARNING = (
     "The training metric that the script reduces at {place} is an estimate at times, because an "
@@ -111,6 +116,8 @@ class RankMetrics:
         is_in_model = any(frame.f_code.co_name == "forward" for frame in script_frames())
         if self.has_just_trained and (usage.divides_loss or is_in_model):
             refuse("collective", "all_reduce")
+        if usage.is_ambiguous and operation == "sum":
+            raise JobError(AMBIGUOUS_ERROR.format(place=script_place()))
         if not self._training_loop and not self._evaluation_loops:  # all ranks have these values
             return [value * (self._num_ranks if operation == "sum" else 1) for value in values]
         kinds = [_kind_of(usage, at, operation) for at in range(len(values))]

@@ -1,0 +1,54 @@
+"""Scripts that agents cannot share are refused before they train."""
+
+import os
+
+import pytest
+
+from coterie.agents.adapters.ddp import is_torchrun_script
+from coterie.agents.adapters.script_sources import Call, reachable_calls
+from tests.agents.user_loop.test_script import Orders, run
+
+PLAIN = """import torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+model, data = torch.nn.Linear(1, 1), torch.ones(12, 1)
+optimizer = torch.optim.SGD(model.parameters())
+"""
+DDP = "dist.init_process_group('nccl'); model = torch.nn.parallel.DistributedDataParallel(model)\n"
+LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSampler(data))):
+    if i % 2: optimizer.step()"""
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("optimizer.step()", "SGD.step() at train.py:5 without having joined"),
+        (DDP + "for x in DataLoader(data): optimizer.step()", "and a DistributedSampler"),
+        (DDP + "1 / 0\ndist.all_gather([], data)", "`torch.distributed.all_gather` at train.py:7"),
+        (DDP + "getattr(dist, 'send')(data, 1)", "`send` at train.py:6"),
+        (DDP + "dist.broadcast(data, src=1)", "`broadcast` at train.py:6"),
+        (DDP + "torch.multiprocessing.spawn(print)", "start their own ranks"),
+        (DDP + LEFT_OVER, "after the last batch of an epoch"),
+        ("dist.init_process_group('gloo', rank=0, world_size=8)", "world size to `--ranks`"),
+        ("from torch.distributed.fsdp import fully_shard\nfully_shard(model)", "support FSDP"),
+        ("from torch.distributed import fsdp\nfsdp.FullyShardedDataParallel(model)", "train.py:6"),
+    ],
+)
+def test_the_refusal_names_the_script_s_own_code(tmp_path, text, message):
+    orders = Orders()
+    assert message in run(tmp_path, PLAIN + text, orders, num_agents=2)
+    assert [type(each).__name__ for each in orders.sent] == ["JobRefused"]
+    assert "WORLD_SIZE" not in os.environ
+
+
+def test_only_the_helpers_that_a_script_uses_count(tmp_path):
+    helpers = "from torch.distributed import gather as g, send\ndef a(): g()\ndef b(): send()"
+    (tmp_path / "helpers.py").write_text(helpers)
+    (tmp_path / "train.py").write_text("from helpers import a as collect, b\ncollect()")
+    calls = reachable_calls(tmp_path / "train.py")
+    assert calls[1:] == [Call("torch.distributed.gather", "helpers.py:2")]
+
+
+def test_a_framework_s_script_does_not_get_the_variables_of_torchrun():
+    group = Call("torch.distributed.init_process_group", "")
+    assert is_torchrun_script([group, Call("transformers.AutoModel.from_config", "")])
+    assert not is_torchrun_script([group, Call("transformers.Trainer", "")])
