@@ -51,7 +51,7 @@ def _candidates(tree: ast.Module) -> Iterator[tuple[ast.expr, bool]]:
     for guard in guards:
         for part in ast.walk(guard):
             if isinstance(part, ast.BinOp) and isinstance(part.op, ast.Mod):
-                yield part.right, not (has_one_call and isinstance(guard, ast.Compare))
+                yield part.right, not (has_one_call and isinstance(guard, ast.Compare | ast.BinOp))
     for node in nodes:
         match node:
             case ast.BinOp(_, ast.Mod(), count) | ast.Call(ast.Name("range"), [count]):

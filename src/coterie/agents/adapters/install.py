@@ -21,6 +21,8 @@ PATCHES: tuple[tuple[str, str], ...] = (
     ("accelerate", "accelerate:patch"),
     ("transformers.training_args", "trainer:patch_arguments"),
     ("transformers.trainer", "trainer:patch"),
+    ("lightning.pytorch", "lightning:patch"),
+    ("pytorch_lightning", "lightning:patch"),
 )
 
 
