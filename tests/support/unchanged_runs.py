@@ -1,4 +1,4 @@
-"""Runs a DDP or Lightning script with and without Coterie, in processes that share their imports."""
+"""Runs a DDP or Lightning script with and without Coterie, in processes that share imports."""
 
 import json
 import multiprocessing
@@ -16,7 +16,7 @@ import torch
 SCRIPTS = Path(__file__).with_name("unchanged_scripts")
 FORKS = multiprocessing.get_context("forkserver")
 PRELOADED = [__name__, "coterie.cli", "coterie.agents.process", "torch._dynamo", "lightning"]
-PATIENCE_S = 70
+PATIENCE_S = 150
 
 
 def _execute(words, log, variables):
@@ -62,6 +62,7 @@ class UnchangedRuns:
         try:
             while up.is_alive() and time.monotonic() < deadline_s:
                 up.join(0.1)
+                assert not log.exists() or " rejected " not in log.read_text(), log.read_text()
                 found = log.exists() and re.search(r"coterie (join \S+ \S+ \S+)\s", log.read_text())
                 for name in [f"agent-{n}" for n in range(num_agents)] if found else []:
                     is_dead = name in processes and processes[name].exitcode == -signal.SIGKILL

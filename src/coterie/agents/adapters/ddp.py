@@ -238,6 +238,7 @@ def _wrap_model(
     nn.Module.__init__(ddp)
     ddp.module, ddp.device = module, next(module.parameters()).device
     world.loop.models.append(module)
+    world.loop.numbering.install()
 
 
 def _create_optimizer(world: _World, original: Original, *args: Any, **options: Any) -> None:

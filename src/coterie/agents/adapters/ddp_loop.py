@@ -16,6 +16,7 @@ from coterie.agents.adapters.ddp_accumulation import find_accumulation
 from coterie.agents.adapters.ddp_batches import AllRanksSampler
 from coterie.agents.adapters.ddp_call_sites import locate
 from coterie.agents.adapters.ddp_metrics import RankMetrics, script_stack
+from coterie.agents.adapters.ddp_numbering import BatchNumbering
 from coterie.agents.adapters.ddp_optimizers import ScriptOptimizers, twin_of
 from coterie.agents.adapters.patching import announce_batch_size
 from coterie.agents.adapters.unsupported import script_frames, script_place
@@ -58,6 +59,7 @@ class DdpLoop:
         self.models: list[nn.Module] = []
         self.optimizers = ScriptOptimizers(self._check_step)
         self.metrics = RankMetrics(me, num_ranks)
+        self.numbering = BatchNumbering()
         self.sets_epoch = False
         self._shared: SharedLoader | None = None
         self._place = ""  # of the training loop
@@ -72,12 +74,21 @@ class DdpLoop:
         shared.sampler.inner = cast(AllRanksSampler, loader.sampler).inner
         self.optimizers.adopt_replacements(self.models)
         with self.metrics.training():
-            for batch in shared:
+            for number, batch in enumerate(shared):
+                self._end_if_stopped()
+                self.numbering.note_batch(number, shared.batch_index)
                 if shared.batch_index == 0:
                     self.optimizers.apply_resets()
                 self.metrics.note_batch(shared.batch_index)
                 yield batch
                 self._check_batch()
+        if not shared.ends_epoch:
+            self._end_if_stopped()
+
+    def _end_if_stopped(self) -> None:
+        """End a stopped script, which would save snapshots of epochs that it has not trained."""
+        if self.me.should_stop and self.metrics.has_trained:
+            raise SystemExit
 
     def _is_training(self, loader: DataLoader[Any]) -> bool:
         statement = next((locate(place)[1] for place in script_stack()), None)

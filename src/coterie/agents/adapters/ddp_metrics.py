@@ -59,6 +59,7 @@ class RankMetrics:
         self._training_loop: Stack = ()
         self._evaluation_loops: set[Stack] = set()
         self._is_training = self._is_evaluating = False
+        self.has_trained = self._has_filler = False
         self.has_just_trained = False  # whether the latest batch was a training batch
         self._counts: dict[int, tuple[int, int]] = {}  # own and all samples, by batch of the epoch
         self._index: int | None = None  # of the latest batch
@@ -99,8 +100,9 @@ class RankMetrics:
         self._num_calls.clear()
         if index is None or step is None or order is None or member is None:
             return
-        num_own = len(step.parts[step.num_given - 1].indices)
-        self._counts[index] = num_own, len(order.batch(step.data_epoch, index))
+        part = step.parts[step.num_given - 1]
+        self.has_trained, self._has_filler = True, not part.scale
+        self._counts[index] = len(part.indices), len(order.batch(step.data_epoch, index))
         if member.membership.version != self._group[0]:
             self._group = member.membership.version, member.committed_round or -1
 
@@ -136,7 +138,7 @@ class RankMetrics:
         is_complete = self._is_evaluating or (is_evaluated and not is_trained)
         if not self._training_loop or (is_complete and not self.has_just_trained):
             return values
-        parts, num_samples = self._collect(values)
+        parts, num_samples = self._collect(values, "total" in kinds)
         counts, columns = [n for n, _ in parts], [*zip(*(v for _, v in parts), strict=True)]
         differ = [not math.isclose(min(each), max(each), rel_tol=1e-5) for each in columns]
         is_partial = (is_trained and not is_evaluated) or (self.has_just_trained and is_trained)
@@ -152,12 +154,14 @@ class RankMetrics:
             combined.append(combine(kind, column, counts, num_samples))
         return combined
 
-    def _collect(self, values: Values) -> tuple[list[tuple[int, Values]], int]:
+    def _collect(self, values: Values, has_totals: bool) -> tuple[list[tuple[int, Values]], int]:
         """Return each agent's number of samples and values, and the samples that were trained."""
         num_own, num_all = self._counts.get(self._index or 0, (0, 0))
         if not self._is_training:
             num_own, num_all = (sum(each[at] for each in self._counts.values()) for at in (0, 1))
             num_own *= 0 in self._counts  # the totals of a returning script are not its own
+        elif self._has_filler and not has_totals:
+            num_own = 0
         parts: list[Any] = [(num_own, num_all, values)]
         if self._is_in_lockstep():
             parts = self._me.collect(self._next_key(), parts[0])

@@ -23,7 +23,7 @@ from coterie.agents.user_loop.group_agent import GroupAgent
 Original = Callable[..., Any]
 DEVICES_WARNING = (
     "The Trainer requests several devices. Each agent uses one device, and the DataLoader's batch "
-    "size is the global one. To keep the effective batch size, multiply it by the number of devices."
+    "size is the global one. To keep the effective batch size, multiply it by their number."
 )
 SYNC_NORM_PROBLEM = (
     "With sync_batchnorm=True, BatchNorm still uses only the samples of each agent under Lightning."

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import os
+from abc import ABC
 from collections.abc import Iterator, Sized
 from contextlib import suppress
 from functools import partial
@@ -27,7 +28,7 @@ from coterie.training.optimizer_state import needs_closure
 if TYPE_CHECKING:
     Strategy = Any
 else:
-    Strategy = object
+    Strategy = ABC  # as for Lightning's strategies, so that an instance can change its class
 
 UNSUPPORTED_CALLBACKS = {
     *("BatchSizeFinder", "LearningRateFinder", "StochasticWeightAveraging", "ModelPruning")

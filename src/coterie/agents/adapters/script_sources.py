@@ -23,7 +23,7 @@ def reachable_calls(script: Path) -> list[Call]:
     Utility modules hold much unused code, so a function or class at the top of a module counts only
     if it is decorated or other reachable code mentions its name.
     """
-    trees = _read_modules(script)
+    trees = read_modules(script)
     aliases = {path: dict(_imports(tree)) for path, tree in trees.items()}
     unused, pending = defaultdict(list), list[tuple[Path, ast.stmt]]()
     for path, tree in trees.items():
@@ -68,7 +68,8 @@ def _imports(tree: ast.Module) -> Iterator[tuple[str, str]]:
             yield from ((each.asname or each.name, prefix + each.name) for each in node.names)
 
 
-def _read_modules(script: Path) -> dict[Path, ast.Module]:
+def read_modules(script: Path) -> dict[Path, ast.Module]:
+    """Parse a script, and the modules that it imports from its folder or the working directory."""
     trees, pending = dict[Path, ast.Module](), [script]
     while pending:
         if (path := pending.pop().resolve()) in trees:

@@ -254,7 +254,7 @@ class GroupAgent(ScriptAgent):
         return self._worker
 
     def collect(self, key: str, value: T) -> list[T]:
-        """Return the values that the agents pass for this key. After a failure, some are missing."""
+        """Return the values that the agents pass for this key. A failure may lose some."""
         worker = self._worker
         if worker is None or self.should_stop or len(worker.membership.members) < 2:
             return [value]

@@ -454,7 +454,7 @@ class SharedValue(WireMessage):
     kind: Literal["shared-value"] = "shared-value"
     key: str  # the same on all agents
     value: str  # as JSON
-    # The sender's group version and number of epochs, if it requests the list of all agents' values.
+    # The sender's group version and number of epochs, if it requests the values of all agents.
     collected_in: tuple[int, int] | None = None
 
 
