@@ -364,7 +364,8 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "best": describe_best,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     "trust": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
-    "agreed": lambda e: text_of(e, "value"),
+    # Only the keys of `me.agree` have no spaces. Coterie itself agrees on values too often to show.
+    "agreed": lambda e: "" if " " in text_of(e, "key") else text_of(e, "value"),
     "handover": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'reason')})",
     "homes": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'cause')})",
     "rehomed": lambda e: (
