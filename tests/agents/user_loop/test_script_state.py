@@ -139,6 +139,34 @@ def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
 
 
+def test_a_schedule_that_starts_again_is_reported():
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        rates = itertools.count(0.1, -0.005)
+        for _ in me.epochs(4):
+            for batch in loader:
+                take_step(model, optimizer, batch, next(rates))
+
+    assert "although the run had reached 0.055" in late_start(train, 10)[1].warnings[0]
+
+
+@pytest.mark.parametrize("when", [(6,), (8,), (8, offer(1, 2))])
+def test_a_loop_that_prefetches_keeps_its_count(when):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        batches = itertools.chain.from_iterable(itertools.repeat(loader))
+        batch, step, seen = next(batches), 0, []
+        while step < 16:
+            current, batch = batch, next(batches)
+            take_step(model, optimizer, current)
+            step += 1
+            seen.append((step, model.bias.item()))
+        return seen[-6:]
+
+    first, late = late_start(train, *when)
+    assert late.result == first.result
+
+
 def test_a_loop_index_that_cannot_go_back_is_reported():
     survivor, _ = failure(enumerated, 9)
     assert "variable `index` could not be restored" in survivor.warnings[0]

@@ -78,6 +78,10 @@ ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
     "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
 )
+OLD_CHECKPOINT_WARNING = (
+    "This checkpoint is from an earlier release, so any step counters and moving averages of the "
+    "script start again. If training depends on them, start a new run."
+)
 LOCAL_GATHER_ERROR = (
     "me.gather needs all agents to compute each step together, which this run's strategy does not "
     "guarantee. Start the run with --exact, or with --strategy all-reduce."
@@ -469,6 +473,8 @@ class GroupAgent(ScriptAgent):
         worker.script_state = self._state
         if self._context.files:
             worker.resume(self._context.files)
+            if worker.committed_round and not self._state.has_missed_steps:
+                self.warn(OLD_CHECKPOINT_WARNING)
             self._state.has_missed_steps = False  # every agent starts from this checkpoint
 
     def _run_worker(self, worker: Worker) -> None:

@@ -33,6 +33,11 @@ NOT_RESTORED_WARNING = (
     "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
     "and create moving averages before the first epoch."
 )
+RESTARTED_RATE_WARNING = (
+    "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
+    "had reached {before:.3g}. Pass the values that it is computed from to me.register_state."
+)
+RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
 State = dict[str, Any]
 
 
@@ -92,6 +97,7 @@ class LoopState(ScriptState):
         norms = (each for each in loop.model.modules() if isinstance(each, nn.SyncBatchNorm))
         self._shared_norms, self._saved_statistics = nn.ModuleList(norms), list[Tensor]()
         self._pending: State | None = None
+        self._unrestored_rate: float | None = None  # which the script set before it had the state
         self._has_reached_step = False  # of the pending state
 
     @property
@@ -139,6 +145,7 @@ class LoopState(ScriptState):
             self._load_pending(ScriptVariables(self._frame))
         self._observed.has_gap |= is_batch_done and self._position != IN_STEP
         if self._pending is None and self._position == IN_STEP:
+            self._check_rate(settings)
             self._observed.observe_step(ScriptVariables(self._frame), is_new_epoch)
             num_agreed = (
                 0 if is_new_epoch else self._step["agreed"][1],
@@ -146,6 +153,15 @@ class LoopState(ScriptState):
             )
             self._step = {"epoch": epoch, "settings": settings, "agreed": num_agreed}
             self._step["ends_iteration"] = self._loop.has_ended_iteration
+
+    def _check_rate(self, settings: list[dict[str, Any]]) -> None:
+        """Warn if the first step after catching up shows that a schedule has started again."""
+        unrestored, self._unrestored_rate = self._unrestored_rate, None
+        if unrestored is None or not self._sets_rate_in_epochs:
+            return
+        now, before = settings[0].get("lr", 0.0), self._step["settings"][0].get("lr", 0.0)
+        if RESTART_RATIO * abs(now - unrestored) < abs(now - before):
+            self._warn(RESTARTED_RATE_WARNING.format(now=now, before=before))
 
     def begin_epoch(self) -> None:
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
@@ -186,6 +202,7 @@ class LoopState(ScriptState):
         with suppress(LoopEnded):  # the worker's next request finds that too
             self._take_idle_steps(1, epoch)
             self._take_idle_steps(self._num_steps_to_replay(state), epoch)
+            self._unrestored_rate = self._read_settings()[0].get("lr")
             if state["step"].get("ends_iteration"):
                 with suppress(StepSkipped):
                     self._loop.idle_step(epoch, followed_by="end of epoch")
