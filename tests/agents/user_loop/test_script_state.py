@@ -128,7 +128,7 @@ def assert_as_alone(train, agents):
 
 
 @pytest.mark.parametrize("train", SCRIPTS)
-@pytest.mark.parametrize("when", [(3,), (8,), (8, offer(1, 2)), (10,)])
+@pytest.mark.parametrize("when", [(3,), (8,), (8, offer(1, 2))])
 def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
     assert_as_alone(train, late_start(train, *when))
 

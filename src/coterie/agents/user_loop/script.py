@@ -11,7 +11,6 @@ from pathlib import Path
 
 from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed
-from coterie.agents.user_loop.api import ScriptAgent
 from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext, is_machine_error
 from coterie.agents.user_loop.script_output import MAX_LINE_CHARS, ScriptPrints, capture_output
 from coterie.config.hidden_secrets import hide_secrets
@@ -86,7 +85,7 @@ def _report_failure(
     return reason
 
 
-def _execute_script(job: Job, agent: ScriptAgent) -> None:
+def _execute_script(job: Job, agent: GroupAgent) -> None:
     script = job.script
     assert script is not None
     path = script.locate(job.root)

@@ -145,6 +145,7 @@ class LoopState(ScriptState):
             self._load_pending(ScriptVariables(self._frame))
         self._observed.has_gap |= is_batch_done and self._position != IN_STEP
         if self._pending is None and self._position == IN_STEP:
+            settings = self._read_settings()  # loading a state may have changed them
             self._check_rate(settings)
             self._observed.observe_step(ScriptVariables(self._frame), is_new_epoch)
             num_agreed = (
@@ -245,6 +246,10 @@ class LoopState(ScriptState):
         for key in self._observed.load_counters(variables, counters):
             if counters[key].scope == "run" or self._sets_rate_in_epochs:
                 self._warn_of(key)
+        if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
+            self._registered.load_state_dict(state["registered"])
+            self._observed.load_results(variables, state["results"])
+            self._observed.load_counters(variables, counters)
         if state["position"] == ENDED:  # the script now repeats the end of its last epoch
             self._observed.load_results(variables, state["results"])
             if not self._has_schedulers:

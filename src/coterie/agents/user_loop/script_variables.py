@@ -143,7 +143,7 @@ class WeightCopies:
         self._shapes = [
             Counter(p.shape for p in part.parameters() if p.requires_grad) for part in parts
         ]
-        own = [p for p in parameters if p.requires_grad]
+        own: list[Tensor] = [p for p in parameters if p.requires_grad]
         own += [p.grad for p in own if p.grad is not None and not p.grad.is_sparse]
         self._addresses = {tensor.data_ptr() for tensor in own}
 
