@@ -50,7 +50,7 @@ from coterie.transport.control.messages import UserLoopEnded, WireMessage
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended
-SIZE_MISMATCH = re.compile(r"hidden.*size|batch.size|sizes? of tensor", re.IGNORECASE)
+SIZE_MISMATCH = re.compile(r"hidden.*size|batch[ _]size|sizes? of tensor", re.IGNORECASE)
 CARRIED_STATE_WARNING = (
     "Each agent receives only its part of a batch, whose size can change. If the script carries "
     "state from batch to batch, pass stable_shares=True to me.prepare, and reset that state when "
