@@ -78,7 +78,7 @@ class Runs:
                     up.send_signal(signal.SIGINT)  # the run would wait for other agents
                 for name, process in processes.items():
                     if num_restarts and process.exitcode == -signal.SIGKILL:
-                        processes[name], num_restarts = start(name), num_restarts - 1
+                        processes[name], num_restarts = start(f"{name}-again"), num_restarts - 1
         for process in processes.values():
             process.kill()
             process.join()

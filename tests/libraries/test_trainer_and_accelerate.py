@@ -79,14 +79,18 @@ def test_a_checkpoint_from_within_an_epoch_resumes_as_it_does_alone(runs: Runs, 
 @long
 @pytest.mark.parametrize(
     ("script", "options"),
-    [(TRAINER, EVALUATED), (TRAINER, {"resume": "latest", "save_steps": 2}), (ACCELERATE, {})],
+    [
+        (TRAINER, {**EVALUATED, "eval_steps": 5, "save_steps": 5}),
+        (TRAINER, {"resume": "latest", "save_steps": 4}),
+        (ACCELERATE, {}),
+    ],
     ids=["trainer", "latest", "accelerate"],
 )
 def test_an_agent_that_has_returned_saves_the_plain_result(runs: Runs, script, options):
     epochs = (
         {"num_train_epochs": 20, "learning_rate": 0.05} if script == TRAINER else {"epochs": 20}
     )
-    runs.compare(script, {**options, **epochs, "kills": [4, 56]}, num_agents=2, num_restarts=1)
+    runs.compare(script, {**options, **epochs, "kills": [5, 56]}, num_agents=2, num_restarts=1)
 
 
 @long

@@ -24,7 +24,7 @@ accelerator = Accelerator(
 )
 if OPTIONS.get("scaler"):
     accelerator.scaler = torch.amp.GradScaler("cpu")
-if accelerator.is_main_process:
+if is_main := accelerator.is_main_process:
     OUT.mkdir(exist_ok=True)
 accelerator.init_trackers("test")
 model = common.make_model()
@@ -64,4 +64,6 @@ for _ in range(OPTIONS.get("epochs", 2)):
     accelerator.log({"eval_loss": sum(losses) / len(losses)}, step)
 accelerator.wait_for_everyone()
 model.save_pretrained(OUT, is_main_process=accelerator.is_main_process)
+if is_main:
+    FileTracker().log({}, step)
 accelerator.end_training()

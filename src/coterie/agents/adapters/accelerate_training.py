@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -121,7 +121,26 @@ class AcceleratorUse:
     @property
     def is_main(self) -> bool:
         """Whether this process logs and saves. Before training, each one prepares for that."""
-        return self.steps is None or self.steps.is_first
+        if self.steps is not None:
+            return self.steps.is_first
+        flag = _EarlyFlag(True)
+        flag.use = self
+        return cast(bool, flag)
+
+
+class _EarlyFlag(int):
+    """An `is_main_process` that a script may store. In training, it is true on one agent only."""
+
+    use: AcceleratorUse
+
+    def __bool__(self) -> bool:
+        return self.use.steps is None or self.use.steps.is_first
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, (bool(self),)  # so that checkpoints load without Coterie
 
 
 def unwrap_optimizer(optimizer: Any) -> Optimizer:

@@ -55,6 +55,10 @@ class CountedLoop(ScriptLoop):
         self.num_epochs = data_epoch + 1
         return super().compute_gradient(indices, data_epoch)
 
+    def idle_step(self, data_epoch: int, followed_by: object = None) -> None:
+        self.optimizer.zero_grad()
+        self.compute_gradient((), data_epoch)
+
     def finish_gradient(self) -> None:
         norms = [clip() for clip in self._clips]
         self.gradient_norm = norms[-1] if norms else None

@@ -1,4 +1,4 @@
-"""Weights the losses of an agent's samples, so that the agents' mean is the gradient of one machine.
+"""Weights an agent's losses, so that the agents' mean is the gradient of one machine.
 
 A step with a single batch needs no scaling: the agent states how many targets its loss is a mean
 of. With several batches, each one is a mean of its own. The loss of a part is then multiplied by
@@ -15,7 +15,12 @@ from torch import Tensor, nn
 
 from coterie.agents.adapters.script_batches import Items
 from coterie.agents.adapters.step_shares import Share
-from coterie.agents.user_loop.summed_loss import SUM_NOTICE, LoaderSizes, SummedLosses
+from coterie.agents.user_loop.summed_loss import (
+    SUM_NOTICE,
+    LoaderSizes,
+    SummedLosses,
+    depends_on_samples,
+)
 from coterie.machine.torch_internals import saved_by
 from coterie.tasks.loss_weights import script_weight
 
@@ -24,6 +29,11 @@ DIVISOR_PROBLEM = (
     "The loss is divided by a number that Coterie cannot compute for the whole batch, so agents "
     "weight it by their samples or labels, and the result may differ from that of one machine. Use "
     "the model's own loss, or a mean over samples."
+)
+COUPLED_PROBLEM = (
+    "The loss relates the samples of a batch to each other, as a contrastive loss or the balancing "
+    "loss of a mixture of experts does. Each agent sees only its own samples, so the result differs "
+    "from that of one machine. Use one agent, or a loop of your own with me.gather."
 )
 UNEVEN_PROBLEM = (
     "The script accumulates gradients of a cross-entropy with class weights or ignored labels, so "
@@ -63,6 +73,7 @@ class StepGradient:
     ) -> None:
         self._model, self._fetch, self._report_inexact = model, fetch, report_inexact
         self._sums = SummedLosses("auto", sizes, self._note_sum)
+        self._is_checked = False  # whether the loss was searched for coupled samples
         self.begin(Share())
 
     def begin(self, share: Share) -> None:
@@ -90,6 +101,11 @@ class StepGradient:
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Call `run` with the weighted loss, unless the part has no targets."""
+        if not self._is_checked and len(part.own) < len(part.batch):
+            self._is_checked, config = True, getattr(self._model, "config", None)
+            balances_experts = getattr(config, "output_router_logits", False)
+            if balances_experts or compares_samples(loss, len(part.own) * part.num_copies):
+                self._report_inexact(COUPLED_PROBLEM)
         if self._is_normalized or self._share.fraction == 1:
             self.weight = self.weight if self._is_normalized else None
             self._run(loss, 1.0, run)
@@ -142,3 +158,28 @@ def _cross_entropy_node(loss: Tensor) -> Any:
         node = inputs[0] if len(inputs) == 1 else None
     is_found = type(node).__name__.startswith("NllLoss")
     return node if is_found and saved_by(node, "reduction", None) == MEAN_REDUCTION else None
+
+
+def compares_samples(loss: Tensor, num_samples: int) -> bool:
+    """Return whether a loss depends on a matrix of similarities between the samples of its batch.
+
+    >>> import torch
+    >>> embedded = nn.Linear(2, 3)(torch.ones(3, 2))
+    >>> compares_samples((embedded @ embedded.T).mean(), 3)
+    True
+    >>> compares_samples(nn.Linear(3, 3, bias=False)(embedded).mean(), 3)
+    False
+    """
+    sizes = {num_samples * num_views for num_views in (1, 2, 3)}
+    waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
+    seen = set(waiting)
+    while waiting:
+        node = waiting.pop()
+        inputs = [child for child, _ in node.next_functions if child is not None]
+        if type(node).__name__.startswith("MmBackward") and len(inputs) == 2:
+            left, right = (saved_by(node, f"{side}_sym_sizes", (0, 0)) for side in ("self", "mat2"))
+            if {left[0], right[1]} <= sizes and all(map(depends_on_samples, inputs)):
+                return True
+        waiting += set(inputs) - seen
+        seen.update(inputs)
+    return False

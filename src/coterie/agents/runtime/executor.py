@@ -161,7 +161,7 @@ class AgentEffectExecutor:
                 return run()
             case effects.ShareValue(key, value, when):
                 own = SharedValue(key=key, value=value, collected_in=when)
-                return self._client.share_value(own)
+                return self._share_value(own)
             case effects.CheckReachable(endpoints):
                 return dial(endpoints)
             case effects.AbandonCollective(handle):
@@ -169,6 +169,12 @@ class AgentEffectExecutor:
         if self._client.inbox.has_urgent():
             raise Aborted("a new membership was announced")
         return self._communicate(effect)
+
+    def _share_value(self, own: SharedValue) -> str:
+        """Count the call as progress, because the coordinator does not respond to a stuck agent."""
+        if self._client.computing_since_s is not None:
+            self._client.computing_since_s = time.monotonic()
+        return self._client.share_value(own)
 
     def _with_cpu_time(self, message: WireMessage) -> WireMessage:
         """Add this process's CPU time to a round report. Other messages pass unchanged."""

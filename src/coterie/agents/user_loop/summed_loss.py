@@ -118,11 +118,11 @@ def _terms(waiting: list[SummedTerm], num_samples: int) -> Iterator[SummedTerm |
         if kind in ("Sum", "Mean") and not _reduces_batch(node, num_samples):
             waiting += _inputs(term)
         elif kind == "Sum" or saved_by(node, "reduction", None) == SUM_REDUCTION:
-            if _depends_on_samples(node):
+            if depends_on_samples(node):
                 yield _with_inner_scale(replace(term, shape=_input_shape(node)))
         elif kind in _LINEAR or _is_scaling(node):
             waiting += _inputs(_scaled(term, node))
-        elif kind == "Mean" or _depends_on_samples(node):
+        elif kind == "Mean" or depends_on_samples(node):
             yield None
     yield None
 
@@ -244,7 +244,7 @@ def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
     return has_all and weights.is_floating_point() and abs(float(weights.sum()) - 1) < 1e-3
 
 
-def _depends_on_samples(node: Any) -> bool:
+def depends_on_samples(node: Any) -> bool:
     """Return whether a term depends on samples, unlike a penalty on the parameters."""
     waiting, seen = _children(node), set[Any]()
     num_parameters, num_constants, has_products = 0, 0, False
