@@ -32,8 +32,8 @@ DIVISOR_PROBLEM = (
 )
 COUPLED_PROBLEM = (
     "The loss relates the samples of a batch to each other, as a contrastive loss or the balancing "
-    "loss of a mixture of experts does. Each agent sees only its own samples, so the result differs "
-    "from that of one machine. Use one agent, or a loop of your own with me.gather."
+    "loss of a mixture of experts does. Each agent sees only its own samples, so the result "
+    "differs from that of one machine. Use one agent, or a loop of your own with me.gather."
 )
 UNEVEN_PROBLEM = (
     "The script accumulates gradients of a cross-entropy with class weights or ignored labels, so "

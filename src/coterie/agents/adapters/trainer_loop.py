@@ -201,7 +201,7 @@ class TrainerLoop(AcceleratedTraining):
 
         Many models and subclasses accept that argument and ignore it.
         """
-        for batch, sample in ((batch, sample) for batch in self._batches for sample in batch):
+        for batch, sample in ((each, item) for each in self._batches for item in each):
             (inputs,), num_items = self._with_targets([self.steps.part(batch, [sample])])
             if num_items is None:
                 return False
@@ -279,9 +279,9 @@ class TrainerLoop(AcceleratedTraining):
         """Raise CheckpointError if this agent could not load the best checkpoint."""
         if self._missing_checkpoint:
             raise CheckpointError(
-                f"The best checkpoint, {self._missing_checkpoint}, is on the machine of an agent that "
-                "has left the run. Take it from there. To avoid this, put output_dir on a shared "
-                "file system, or set save_on_each_node=True."
+                f"The best checkpoint, {self._missing_checkpoint}, is on the machine of an agent "
+                "that has left the run. Take it from there. To avoid this, put output_dir on a "
+                "shared file system, or set save_on_each_node=True."
             )
 
     def _load_rng_state(self, load: Original, checkpoint: str | None) -> None:

@@ -399,7 +399,7 @@ class GroupAgent(ScriptAgent):
         self._fingerprint = take_fingerprint(prepared.samples)
 
     def report_inexact(self, problem: str) -> None:
-        """Warn that the result differs from that of one machine, or raise JobError if it must not."""
+        """Warn that the result differs from that of one machine, or refuse it if it must not."""
         if self._context.job.exact:
             raise JobError(f"{problem} To accept the difference, run without --exact.")
         self.warn(problem)
