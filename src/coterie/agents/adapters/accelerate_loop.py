@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
 import torch
-from accelerate.utils import send_to_device
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, SequentialSampler
 
@@ -26,6 +25,7 @@ from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.errors import JobError
+from coterie.tasks.samples import to_device
 
 EARLY_STEP_ERROR = (
     "The script sets gradient_accumulation_steps, but steps the optimizer after fewer batches. Put "
@@ -180,7 +180,7 @@ class AccelerateLoop(AcceleratedTraining):
                 data = self.steps.part(part.batch, part.batch[:1]).data
                 if self.steps.has_batch_norm:
                     self._saved_buffers = [(b, b.clone()) for b in self.steps.loop.model.buffers()]
-            yield copy.copy(data) if device is None else send_to_device(copy.copy(data), device)
+            yield copy.copy(data) if device is None else to_device(copy.copy(data), device)
             if not self._is_trained and not self.me.should_stop:
                 raise JobError(UNTRAINED_ERROR)
 
