@@ -49,6 +49,8 @@ def unregistered(me, num_epochs=4):
                 a.lerp(b.detach(), 0.2) for a, b in zip(shadow, model.parameters(), strict=True)
             ]
             step += 1
+            if step == 7:
+                _checkpoint = {"best_bias": best_bias}
         best_bias = min(best_bias, model.weight.norm().item())
     return model.state_dict(), ema.state_dict(), shadow, step, best_bias
 

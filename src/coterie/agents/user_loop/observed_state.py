@@ -106,7 +106,9 @@ class ObservedState:
             variable = variables.get(key)
             own = variable.value if variable else self._results.get(key)
             if is_module != isinstance(own, nn.Module) or (own is None and not variable):
-                missing.append(key)
+                # A dict that does not exist yet is usually one that is built for `torch.save`.
+                if is_module or variable or not variables.get(key[:2]) or not _is_number(saved):
+                    missing.append(key)
                 continue
             is_copy = is_module or WeightCopies(self._model).matches(own)
             value = restore(own, saved) if is_copy else to_device(restore(None, saved), device)
