@@ -1,5 +1,6 @@
 """Runs a DDP or Lightning script with and without Coterie, in processes that share imports."""
 
+import gc
 import json
 import multiprocessing
 import os
@@ -16,6 +17,7 @@ import torch
 SCRIPTS = Path(__file__).with_name("unchanged_scripts")
 FORKS = multiprocessing.get_context("forkserver")
 PRELOADED = [__name__, "coterie.cli", "coterie.agents.process", "torch._dynamo", "lightning"]
+THREAD = ("--threads", 1)
 PATIENCE_S = 150
 
 
@@ -24,6 +26,7 @@ def _execute(words, log, variables):
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     os.environ.update(variables)
+    gc.freeze()  # a collection would copy all the pages of the parent
     os.chdir(log.parent)
     sys.argv, sys.path[:0] = words, [str(SCRIPTS)]
     run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
@@ -57,30 +60,21 @@ class UnchangedRuns:
         agents, log = {"local": 0, "remote": num_agents, "use_all": True}, self.shared / "up.log"
         log.unlink(missing_ok=True)
         words = ["up", "--listen", "127.0.0.1:0", "--set", f"agents={json.dumps(agents)}", *flags]
-        up, processes = self._fork(log, "coterie.cli", *words, *self._script), {}
+        up, processes = self._fork(log, "coterie.cli", *words, *self._script), []
         deadline_s = time.monotonic() + PATIENCE_S
         try:
             while up.is_alive() and time.monotonic() < deadline_s:
                 up.join(0.1)
                 assert not log.exists() or " rejected " not in log.read_text(), log.read_text()
                 found = log.exists() and re.search(r"coterie (join \S+ \S+ \S+)\s", log.read_text())
-                for name in [f"agent-{n}" for n in range(num_agents)] if found else []:
-                    is_dead = name in processes and processes[name].exitcode == -signal.SIGKILL
-                    if name not in processes or (is_dead and num_restarts):
-                        num_restarts -= is_dead
-                        join = [
-                            *shlex.split(found[1]),
-                            "--name",
-                            name,
-                            "--root",
-                            SCRIPTS,
-                            "--threads",
-                            1,
-                        ]
-                        processes[name] = self._fork(log.with_stem(name), "coterie.cli", *join)
+                num_killed = sum(each.exitcode == -signal.SIGKILL for each in processes)
+                while found and len(processes) < num_agents + min(num_restarts, num_killed):
+                    name = f"agent-{len(processes)}"
+                    join = [*shlex.split(found[1]), "--name", name, "--root", SCRIPTS]
+                    processes.append(self._fork(log.with_stem(name), "coterie.cli", *join, *THREAD))
             assert up.exitcode == 0, log.read_text()
         finally:
-            for process in (up, *processes.values()):
+            for process in (up, *processes):
                 process.kill()
                 process.join()
         return log.read_text()

@@ -19,7 +19,8 @@ def plain_run(folder, **options):
 @pytest.mark.parametrize("num_agents", [3, pytest.param(1, marks=long)])
 def test_weights_metrics_and_early_stopping_equal_those_of_two_ranks(tmp_path, num_agents):
     runs = plain_run(tmp_path, patience=2)
-    screen = runs.run_shared(*EXACT, "--set", "deterministic=true", num_agents=num_agents)
+    equal_shares = ("--strategy", "all-reduce", "--set", "deterministic=true")
+    screen = runs.run_shared(*EXACT, *equal_shares, num_agents=num_agents)
     assert "global batch size of 24" in screen
     runs.assert_equal("weights", "epoch", "evaluated", "trained")
     assert torch.load(runs.shared / "result.pt")["epoch"] < 7

@@ -67,7 +67,7 @@ class ScriptOptimizers:
         self._resets = {}
         for optimizer in self.newest(models):
             pairs = [pair for pair in self._pairs if _are_alike(pair[0], optimizer)]
-            if not pairs or find_schedulers([optimizer]):
+            if not pairs or "initial_lr" in optimizer.param_groups[0]:  # set by a scheduler
                 raise JobError(REPLACED_ERROR)
             self._resets[pairs[0][0]] = optimizer.state_dict()
             self.redirect(optimizer, *pairs[0])
