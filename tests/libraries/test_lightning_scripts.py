@@ -71,7 +71,7 @@ def test_an_agent_that_has_returned_saves_the_plain_average(tmp_path):
 def test_a_run_resumes(tmp_path, num_steps):
     runs = plain_run(tmp_path)
     runs.run_shared("--exact", "--set", f"until.steps={num_steps}")
-    runs.run_shared("--exact", "--resume", "runs/with_lightning", "--set", "until.steps=99")
+    runs.run_shared("--exact", "--resume", "--set", "until.steps=99")
     runs.assert_equal("weights", "epoch", "best")
 
 

@@ -152,6 +152,12 @@ _SCRIPTS = _group(
         "Use rank 0, and pass the world size to `--ranks`.",
     ),
     Restriction(
+        "manual-shards",
+        "data that a script divides by its rank without a sampler",
+        "Every agent is rank 0, so the parts of the other ranks would be left out.",
+        "Use a `DistributedSampler` on the whole dataset, or pass `--ranks 1`.",
+    ),
+    Restriction(
         "hook",
         "DDP communication hooks",
         "Coterie exchanges the gradients.",

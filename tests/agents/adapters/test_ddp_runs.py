@@ -59,7 +59,7 @@ def test_an_agent_that_has_returned_saves_the_result(tmp_path, snapshots):
 def test_a_run_resumes(tmp_path, num_steps):
     runs = plain_run(tmp_path)
     runs.run_shared(*EXACT, "--set", f"until.steps={num_steps}")
-    runs.run_shared(*EXACT, "--resume", "runs/with_ddp", "--set", "until.steps=99", num_agents=2)
+    runs.run_shared(*EXACT, "--resume", "--set", "until.steps=99", num_agents=2)
     runs.assert_equal("weights", "epoch", "evaluated")
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.agents.adapters.ddp import is_torchrun_script
 from coterie.agents.adapters.script_sources import Call, reachable_calls
-from tests.agents.user_loop.test_script import Orders, run
+from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 
 PLAIN = """import torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
@@ -27,6 +27,9 @@ LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSamp
         (DDP + "getattr(dist, 'send')(data, 1)", "`send` at train.py:6"),
         (DDP + "dist.broadcast(data, src=1)", "`broadcast` at train.py:6"),
         (DDP + "torch.multiprocessing.spawn(print)", "start their own ranks"),
+        (DDP + "part = data[dist.get_rank() :: 2]", "without a sampler (at train.py:6)"),
+        (DDP + "at = rank * 6\nSubset(data, range(at, at + 6))", "sampler (at train.py:7)"),
+        (DDP + "data.shard(num_shards=2, index=args.rank)", "without a sampler"),
         (DDP + LEFT_OVER, "after the last batch of an epoch"),
         ("dist.init_process_group('gloo', rank=0, world_size=8)", "world size to `--ranks`"),
         ("from torch.distributed.fsdp import fully_shard\nfully_shard(model)", "support FSDP"),
@@ -52,3 +55,16 @@ def test_a_framework_s_script_does_not_get_the_variables_of_torchrun():
     group = Call("torch.distributed.init_process_group", "")
     assert is_torchrun_script([group, Call("transformers.AutoModel.from_config", "")])
     assert not is_torchrun_script([group, Call("transformers.Trainer", "")])
+
+
+def test_a_tracker_and_a_loss_with_class_weights_are_reported(tmp_path):
+    text = """if False: import wandb; wandb.init()
+sampler = DistributedSampler(data[:8]); sampler.set_epoch(0)
+criterion = torch.nn.CrossEntropyLoss(torch.tensor([2.0]))
+for x in DataLoader(data[:8], 2, sampler=sampler):
+    (criterion(model(x), torch.zeros(len(x)).long()) + model(x).mean()).backward()
+    optimizer.step()"""
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
+    assert "may log to wandb (at train.py:6)" in str(orders.sent)
+    assert "differs from that of torchrun" in str(orders.sent)

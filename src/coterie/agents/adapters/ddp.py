@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeGuard, cast
 
@@ -26,11 +27,13 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from coterie.agents.adapters.ddp_batches import global_loader
 from coterie.agents.adapters.ddp_loop import DdpLoop
+from coterie.agents.adapters.ddp_shards import manual_shard_lines
 from coterie.agents.adapters.import_hooks import after_import
 from coterie.agents.adapters.patching import AdaptedScript, Library
-from coterie.agents.adapters.script_sources import Call
+from coterie.agents.adapters.script_sources import Call, read_modules
 from coterie.agents.adapters.unsupported import COLLECTIVES, check_collectives, refuse
-from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.config.support import unsupported
+from coterie.errors import JobError
 
 TORCH = Library("torch", (2, 0))
 MAX_METRIC_VALUES = 50_000  # in one collective, which passes through the coordinator
@@ -43,6 +46,11 @@ TORCHMETRICS_WARNING = (
     "The training metrics of torchmetrics cover only one agent's samples. Its evaluation metrics "
     "cover all samples."
 )
+TRACKER_WARNING = (
+    "The script may log to {name} (at {place}). Every agent is rank 0, so each would create a run "
+    "of its own. To get a single run, turn that off and use --set track=NAME."
+)
+_TRACKERS = ("wandb", "mlflow", "trackio", "comet_ml", "neptune", "clearml", "aim")
 _OTHER_LOOPS = ("coterie", "accelerate", "trl", "lightning", "pytorch_lightning", "transformers")
 Original = Callable[..., Any]
 
@@ -65,11 +73,13 @@ def is_torchrun_script(calls: Sequence[Call]) -> bool:
 
 
 @contextmanager
-def as_rank_zero(script: AdaptedScript, num_ranks: int, calls: Sequence[Call]) -> Iterator[None]:
+def as_rank_zero(
+    script: AdaptedScript, path: Path, num_ranks: int, calls: Sequence[Call]
+) -> Iterator[None]:
     """Give the script the environment and the process group of torchrun."""
-    check_collectives(calls)
+    _check_sources(script, path, num_ranks, calls)
     _patch_torch()
-    script.state(_World).loop = DdpLoop(cast(GroupAgent, script.me), num_ranks)
+    script.state(_World).loop = DdpLoop(script.me, num_ranks)
     variables = {
         **dict.fromkeys(("RANK", "LOCAL_RANK", "GROUP_RANK"), "0"),
         **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(num_ranks)),
@@ -83,6 +93,18 @@ def as_rank_zero(script: AdaptedScript, num_ranks: int, calls: Sequence[Call]) -
         for name in variables:
             os.environ.pop(name, None)
         os.environ.update(before)
+
+
+def _check_sources(
+    script: AdaptedScript, path: Path, num_ranks: int, calls: Sequence[Call]
+) -> None:
+    check_collectives(calls)
+    for file, tree in read_modules(path).items():
+        if num_ranks > 1 and (lines := manual_shard_lines(tree)):
+            raise JobError(unsupported("script/manual-shards", f"at {file.name}:{lines[0]}"))
+    trackers = {call.name.partition(".")[0]: call.place for call in reversed(calls)}
+    for name in sorted(trackers.keys() & _TRACKERS):
+        script.me.warn(TRACKER_WARNING.format(name=name, place=trackers[name]))
 
 
 @functools.cache

@@ -19,11 +19,13 @@ from coterie.agents.adapters.ddp_metrics import RankMetrics, script_stack
 from coterie.agents.adapters.ddp_numbering import BatchNumbering
 from coterie.agents.adapters.ddp_optimizers import ScriptOptimizers, twin_of
 from coterie.agents.adapters.patching import announce_batch_size
+from coterie.agents.adapters.step_gradient import MEAN_REDUCTION
 from coterie.agents.adapters.unsupported import script_frames, script_place
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.shared_loader import SharedLoader
-from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.summed_loss import SUM_NOTICE, LoaderSizes, SummedLosses
 from coterie.errors import JobError
+from coterie.machine.torch_internals import saved_by
 
 ACCUMULATION_ERROR = (
     "Coterie expects the loop at {place} to call optimizer.step() after every {num} of its "
@@ -34,6 +36,10 @@ UNKNOWN_EPOCH_ERROR = (
     "The script starts with other weights than it had at the start of the run, and Coterie cannot "
     "tell which epoch they belong to. Call sampler.set_epoch(epoch) before each epoch."
 )
+UNEVEN_LOSS_PROBLEM = (
+    "The loss is not a mean or a sum over samples, as with padding or class weights. It depends on "
+    "how a batch is divided, so the result differs from that of torchrun."
+)
 AHEAD_ERROR = (
     "The script starts at epoch {own}, but the run continues from epoch {run}. Resume either the "
     "run with --resume, or the script from its own checkpoint in a new run."
@@ -43,12 +49,30 @@ AHEAD_ERROR = (
 class _RankSums(SummedLosses):
     """Scales summed losses as DDP does, which averages the sums of its ranks."""
 
-    num_ranks = 1
+    def __init__(self, me: GroupAgent, sizes: LoaderSizes, num_ranks: int) -> None:
+        super().__init__("auto", sizes, self._report)
+        self._me, self.num_ranks = me, num_ranks
+
+    def _report(self, text: str) -> None:
+        if text != SUM_NOTICE:
+            self._me.report_inexact(UNEVEN_LOSS_PROBLEM)
 
     def scaled(  # type: ignore[override]
         self, loss: Tensor, num_samples: int, factor: float
     ) -> AbstractContextManager[bool]:
+        if _has_uneven_mean(loss.grad_fn):
+            self._report(UNEVEN_LOSS_PROBLEM)
         return super().scaled(loss, num_samples, factor / self.num_ranks)
+
+
+def _has_uneven_mean(node: Any, depth: int = 8) -> bool:
+    """Return whether a term of a loss is a cross-entropy with class weights or ignored labels."""
+    kind = type(node).__name__
+    if kind.startswith("NllLoss") and saved_by(node, "reduction", None) == MEAN_REDUCTION:
+        return bool(saved_by(node, "total_weight") != saved_by(node, "target").numel())
+    if not depth or not kind.startswith(("AddBackward", "MulBackward", "DivBackward", "ToCopy")):
+        return False
+    return any(_has_uneven_mean(child, depth - 1) for child, _ in node.next_functions)
 
 
 class DdpLoop:
@@ -118,8 +142,7 @@ class DdpLoop:
         for triple in zip(optimizers, twins, prepared, strict=True):
             self.optimizers.redirect(*triple)
         sizes = LoaderSizes(sampler.rank_batch_size, num, len(cast(Any, loader.dataset)))
-        me.loop.summed_losses = sums = _RankSums("auto", sizes, me.warn)
-        sums.num_ranks = sampler.inner.num_replicas
+        me.loop.summed_losses = _RankSums(me, sizes, sampler.inner.num_replicas)
         ranks = f"DDP with a batch size of {sampler.rank_batch_size:,} and --ranks {self.num_ranks}"
         announce_batch_size(me, ranks, loader.batch_size or 1, num)
         self._align_epochs(model, sampler.epoch)

@@ -33,7 +33,7 @@ def adapters_installed(me: GroupAgent, path: Path, num_ranks: int) -> Iterator[A
     script = AdaptedScript(me)
     script_token, agent_token = current_script.set(script), current_agent.set(script.join)
     try:
-        with _guarded(script, reachable_calls(path), num_ranks):
+        with _guarded(script, path, reachable_calls(path), num_ranks):
             yield script
     finally:
         current_agent.reset(agent_token)
@@ -41,13 +41,15 @@ def adapters_installed(me: GroupAgent, path: Path, num_ranks: int) -> Iterator[A
 
 
 @contextmanager
-def _guarded(script: AdaptedScript, calls: Sequence[Call], num_ranks: int) -> Iterator[None]:
+def _guarded(
+    script: AdaptedScript, path: Path, calls: Sequence[Call], num_ranks: int
+) -> Iterator[None]:
     if any(call.name == "coterie.join" for call in calls):  # it may train alone before that
         script.has_joined = True
         yield
     elif ddp.is_torchrun_script(calls):
         with (
-            ddp.as_rank_zero(script, num_ranks, calls),
+            ddp.as_rank_zero(script, path, num_ranks, calls),
             unsupported.refusing_unshared_steps(script, ddp.NO_LOOP_REMEDY),
         ):
             yield

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 from coterie.agents.adapters.lightning_fit import LightningFit
 from coterie.agents.adapters.lightning_internals import keep_csv_rows, prepare_data_in_turns
@@ -64,7 +64,7 @@ def _create(
     **options: Any,
 ) -> None:
     library.require_supported()
-    fit, me = script.state(LightningFit), cast(GroupAgent, script.me)
+    fit, me = script.state(LightningFit), script.me
     create(trainer, **_for_one_device(package, me, options))
     kind = type(trainer.strategy)
     trainer.strategy.__class__ = type(kind.__name__, (SharedStrategy, kind), {"fit": fit})
