@@ -254,6 +254,7 @@ class SharedSteps:
             "round": astuple(self.loop.round_steps),
             "order": self._order and self._order.state_dict(),
             "rates": self.rates(),
+            "gradient_norm": self.loop.gradient_norm,
             "stateful": [each.state_dict() for each in self.stateful],
         }
 
@@ -269,6 +270,7 @@ class SharedSteps:
             raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))
         self._arrived = None
         self.load_rates(state["rates"])
+        self.loop.gradient_norm = state["gradient_norm"]
         for each, values in zip(self.stateful, state["stateful"], strict=True):
             each.load_state_dict(values)
         if state["order"] is not None:
