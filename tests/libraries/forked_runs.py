@@ -73,7 +73,11 @@ class Runs:
             finished, is_refused = pool.submit(self.desk.finish, up), False
             while wait([finished], timeout=0.2).not_done:
                 have_left = not any(process.is_alive() for process in processes.values())
-                if have_left and not is_refused and "offence" in str(self.events()):
+                if (
+                    have_left
+                    and not is_refused
+                    and {"offence", "error"} & {e["kind"] for e in self.events()}
+                ):
                     is_refused = True
                     up.send_signal(signal.SIGINT)  # the run would wait for other agents
                 for name, process in processes.items():

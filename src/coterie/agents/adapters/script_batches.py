@@ -63,7 +63,8 @@ class ScriptBatches:
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._random_state = torch.get_rng_state()
         self._order: Sequence[Items] = ()
-        self._ahead, self._unread = deque[Items](), iter(self._order)
+        self._ahead = deque[Items]()
+        self._unread: Iterator[Items] = iter(())
         self._fetcher = BatchFetcher(loader, loader.dataset, self._batch_after)
         self.num_other_draws = 0  # by other loaders, since this epoch began
         self.expected: Sequence[Items] = ()  # what will probably be fetched next, in order
