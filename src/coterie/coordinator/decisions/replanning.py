@@ -304,7 +304,7 @@ def check_plan(run: Run) -> None:
         return
     planning.last_replan_check_s = run.now_s
     update_estimates(run)
-    if run.job.deterministic:
+    if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
     if _would_gain(run, planning.plan):

@@ -83,9 +83,8 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
 
 def _script_shares(run: Run, planned: Mapping[str, int]) -> Mapping[str, int]:
     """Return the shares for a user's loop, which may reject single samples or need stable rows."""
-    progress, members = run.progress, run.membership.members.values()
-    is_stable = any(member.ready and member.ready.stable_shares for member in members)
-    if not is_stable or progress.script_shares.keys() != planned.keys():
+    progress = run.progress
+    if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
         progress.script_shares = absorb_single_samples(planned)
     return progress.script_shares
 

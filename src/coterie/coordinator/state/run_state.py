@@ -64,6 +64,11 @@ class Run(BaseRun):
         self.final_failure = ""  # why the run ends once its state is saved
 
     @property
+    def needs_stable_shares(self) -> bool:
+        """Whether a user's loop needs the same rows of every batch."""
+        return any(m.ready and m.ready.stable_shares for m in self.membership.members.values())
+
+    @property
     def has_begun(self) -> bool:
         """Whether a first plan was made."""
         return self.planning.plan is not None
