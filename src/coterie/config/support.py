@@ -126,7 +126,91 @@ _SCRIPTS = _group(
         "A script trains the whole model, and need not report its loss.",
         "Choose another strategy, such as `diloco(32)`.",
     ),
+    Restriction(
+        "sharding",
+        "FSDP, DeepSpeed or other sharding",
+        "Each agent holds the script's whole model and optimizer.",
+        "Use `DistributedDataParallel` or the framework's default strategy.",
+    ),
+    Restriction(
+        "launcher",
+        "scripts that start their own ranks",
+        "Coterie starts one process for each agent.",
+        "Call the training function directly and read `RANK` and `WORLD_SIZE`, as for torchrun.",
+    ),
+    Restriction(
+        "collective",
+        "collectives other than barriers, broadcasts from rank 0 and reductions of metrics",
+        "Agents are not fixed ranks, so the result would cover only one agent.",
+        "Remove the call if it serves evaluation, since each agent evaluates all samples. If the "
+        "loss needs the whole batch, use `coterie.join()` and `me.gather`.",
+    ),
+    Restriction(
+        "world",
+        "a process group with its own rank or world size",
+        "Every agent is rank 0 of a world of `--ranks`.",
+        "Use rank 0, and pass the world size to `--ranks`.",
+    ),
+    Restriction(
+        "manual-shards",
+        "data that a script divides by its rank without a sampler",
+        "Every agent is rank 0, so the parts of the other ranks would be left out.",
+        "Use a `DistributedSampler` on the whole dataset, or pass `--ranks 1`.",
+    ),
+    Restriction(
+        "hook",
+        "DDP communication hooks",
+        "Coterie exchanges the gradients.",
+        "Remove the hook, and choose a `--strategy` that compresses.",
+    ),
+    Restriction(
+        "batch-sampler",
+        "custom batch samplers that divide samples among ranks",
+        "Coterie cannot join their batches into global batches.",
+        "Use `batch_size` and a `DistributedSampler`.",
+    ),
     _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
+) + _group(
+    "no-script",
+    "Jobs without a script",
+    lambda job: not job.script,
+    _setting("ranks", "It sets the world size of a script that was written for torchrun."),
+)
+
+_LIGHTNING = _group(
+    "lightning",
+    "Lightning scripts",
+    lambda job: False,
+    Restriction(
+        "manual",
+        "manual optimization or optimizers that need a closure",
+        "Coterie shares the steps that the Trainer takes on one gradient.",
+        "Use automatic optimization, or write a plain loop with `me.prepare`.",
+    ),
+    Restriction(
+        "loader",
+        "training data other than the batches of one `DataLoader` with a length",
+        "Agents must know the batches of a step in order to divide them.",
+        "Combine the data in one dataset that has `__len__`.",
+    ),
+    Restriction(
+        "callback",
+        "the tuner, pruning or `StochasticWeightAveraging`",
+        "They take steps or replace parameters outside of the shared training.",
+        "Tune or prune with plain Python, and average weights with `WeightAveraging`.",
+    ),
+    Restriction(
+        "timed-validation",
+        "a duration as `val_check_interval`",
+        "Agents would validate after different steps.",
+        "Give the interval in batches.",
+    ),
+    Restriction(
+        "second-fit",
+        "a second call of `Trainer.fit`",
+        "A run trains one model once.",
+        "Start each training as a run of its own.",
+    ),
 )
 
 _SINGLE_AGENT = _group(
@@ -154,6 +238,7 @@ _SEPARATE_TASKS = _group(
     "separate",
     "Separate tasks",
     lambda job: _task_kind(job) == "separate",
+    _setting("exact", "Each agent trains its own model, so there is no strategy to limit."),
     *(
         _setting(key, _NO_ROUNDS)
         for key in ("strategy", "baselines", "deterministic", "agents.spares", "agents.use_all")
@@ -227,6 +312,7 @@ _FEDERATIONS = _group(
     "Federated jobs",
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
+    _setting("exact", "Guests take local steps, which differ from training on one machine."),
     Restriction(
         "strategy",
         "strategies that do more than compress",
@@ -489,26 +575,40 @@ _DETERMINISTIC = _group(
     Restriction("noise", "secret noise", "It differs in every run.", _OTHER_STRATEGY),
 )
 
-_OPTIMIZERS = _group(
-    "closure",
-    "Optimizers and tasks that compute the loss several times in a step",
-    lambda job: False,
-    Restriction(
-        "strategy",
-        "strategies that share gradients",
-        "They cannot step on a shared gradient, even within a fast-link group or a pipeline.",
-        "Choose a strategy with local steps, such as `local-sgd(8)`.",
-    ),
-) + _group(
-    "falling-rate",
-    "Optimizers whose learning rate falls by itself",
-    lambda job: False,
-    Restriction(
-        "strategy",
-        "strategies with outer momentum",
-        "They cannot correct an early overshoot.",
-        "Choose a strategy such as `local-sgd(8)`, or an optimizer such as `torch.optim:SGD`.",
-    ),
+_OPTIMIZERS = (
+    _group(
+        "closure",
+        "Optimizers and tasks that compute the loss several times in a step",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "strategies that share gradients",
+            "They cannot step on a shared gradient, even within a fast-link group or a pipeline.",
+            "Choose a strategy with local steps, such as `local-sgd(8)`.",
+        ),
+    )
+    + _group(
+        "counted-steps",
+        "Scripts for transformers' Trainer or Accelerate",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "DyLU, asynchronous strategies, quorums, fast-link groups or pipelines",
+            "Every agent has to pass through the same steps exactly once.",
+            "Choose a strategy such as `all-reduce` or `local-sgd(8)`.",
+        ),
+    )
+    + _group(
+        "falling-rate",
+        "Optimizers whose learning rate falls by itself",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "strategies with outer momentum",
+            "They cannot correct an early overshoot.",
+            "Choose a strategy such as `local-sgd(8)`, or an optimizer such as `torch.optim:SGD`.",
+        ),
+    )
 )
 
 _PIPELINES = _group(
@@ -572,7 +672,7 @@ _NAMED_BLOCKS = _group(
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
-        *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
+        *(*_SCRIPTS, *_LIGHTNING, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),

@@ -18,6 +18,7 @@ ScriptMessage = (
     messages.UserEpochStarted
     | messages.UserLoopEnded
     | messages.ScriptOutput
+    | messages.EpochOrder
     | SharedValue
     | ScriptEndedEarly
     | TrackersWanted
@@ -32,6 +33,10 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             run.outbox.log(events.ScriptOutput(member=name, text=message.text))
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
+        case messages.EpochOrder():
+            _compare_order(run, name, message)
+        case SharedValue(collected_in=(version, num_epochs)):
+            _collect_value(run, name, message, version, num_epochs)
         case SharedValue():
             _share_value(run, name, message)
         case ScriptEndedEarly():
@@ -43,6 +48,19 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_epoch_started(run, message.data_epoch)
         case messages.UserLoopEnded():
             _handle_loop_ended(run, name)
+
+
+def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
+    """Raise TrainingError if two agents' samplers have formed different batches."""
+    if order.data_epoch > run.progress.num_script_epochs:
+        return
+    first, digest = run.progress.epoch_orders.setdefault(order.data_epoch, (name, order.digest))
+    if digest != order.digest:
+        raise TrainingError(
+            f"The loader's sampler formed different batches on {first} and {name} in epoch "
+            f"{order.data_epoch + 1}. Give it the same seed on all agents, and do not let it "
+            "depend on values that only one agent has."
+        )
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
@@ -69,6 +87,22 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         run.send_to_group(message)
 
 
+def _collect_value(
+    run: Run, name: str, message: SharedValue, version: int, num_epochs: int
+) -> None:
+    """Respond with the values of all members, or with those so far if some may never be sent."""
+    membership, progress = run.membership, run.progress
+    is_intact = version == membership.group.version and not membership.is_aborted
+    has_passed = progress.num_script_epochs > num_epochs or progress.script_end_reason
+    awaited = membership.members.keys() & membership.group.members
+    responses = progress.collected_values.add(
+        message.key, name, message.value, awaited if is_intact and not has_passed else ()
+    )
+    for receiver, values in responses.items():
+        if receiver in membership.members:
+            run.outbox.send(receiver, message.model_copy(update={"value": values}))
+
+
 def _handle_epoch_started(run: Run, data_epoch: int) -> None:
     progress = run.progress
     progress.awaited_scripts.clear()  # the other scripts either start it too or end
@@ -80,7 +114,7 @@ def _handle_epoch_started(run: Run, data_epoch: int) -> None:
 
 
 def _send_away(run: Run, name: str) -> None:
-    """Continue without a remote agent whose script has ended."""
+    """Continue without a remote or late agent whose script has ended."""
     run.progress.finished_guests |= {name} & run.membership.members.keys()
     run.outbox.send(name, messages.Stop(reason="its script ended before the run", at_once=True))
 
@@ -91,7 +125,9 @@ def _handle_loop_ended(run: Run, name: str) -> None:
     progress.awaited_scripts.discard(name)
     if run.job.script is None:
         return
-    if not run.speaks_for_all(name):
+    # A script that has missed steps may stop early by mistake, so the first one decides.
+    is_late = name in progress.late_members and name in run.membership.group.members[1:]
+    if is_late or not run.speaks_for_all(name):
         if progress.ledger.is_idle:  # the others are about to end, or to start another epoch
             progress.ended_guests.add(name)
         else:

@@ -29,6 +29,7 @@ from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
+from coterie.planner.exact import check_exact
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
 from coterie.runs.manifest import read_meta
@@ -63,6 +64,7 @@ def launch(
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = pin_ranks(job, checkpoint_folder)
     setups = setups and with_space_versions(setups, job)
     has_shards = is_split(job, checkpoint_folder)
     with (
@@ -130,6 +132,8 @@ def _resolve_auto_values(job: Job) -> Job:
         strategy = parse(job.strategy)
         if job.deterministic:
             check_deterministic(strategy)
+        if job.exact:
+            check_exact(strategy)
     if job.script is not None and (job.batch != 1 or job.agents.spares):
         raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
     if job.engine.kind == "ray":
@@ -213,6 +217,15 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
     return job.model_copy(update={"task": pinned(job.task, job.root, resumed)})
+
+
+def pin_ranks(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Fix a script's `ranks`, so that its global batch size stays the same with other agents."""
+    if job.script is None:
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    ranks = job.ranks or meta.get("job", {}).get("ranks") or job.num_ranks
+    return job.model_copy(update={"ranks": ranks})
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

@@ -333,6 +333,7 @@ _LABELS: Mapping[str, str] = {
     "grant": "cores",
     "homes": "placement",
     "kept": "efficiency",
+    "approximate": "note",
     "noise": "batch size",
     "offence": "rejected",
     "peak_memory": "memory",
@@ -346,6 +347,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
+    "approximate",
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),
@@ -365,7 +367,8 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "best": describe_best,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     "trust": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
-    "agreed": lambda e: text_of(e, "value"),
+    # Only the keys of `me.agree` have no spaces. Coterie itself agrees on values too often to show.
+    "agreed": lambda e: "" if " " in text_of(e, "key") else text_of(e, "value"),
     "handover": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'reason')})",
     "homes": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'cause')})",
     "rehomed": lambda e: (

@@ -350,6 +350,8 @@ class Block(Record, kind="block"):
     """The parts of the epoch that only some agents own."""
     least: int
     """The smallest number of samples that an agent gets."""
+    grid: int = OPTIONAL
+    """The number of positions in a step if steps follow the batches of a script's loader, or 0."""
 
 
 class Committed(Record, kind="committed"):
@@ -525,6 +527,13 @@ class Unreachable(Record, kind="reach"):
     """Its host."""
     silent: Sequence[str]
     """The hosts that did not respond."""
+    text: str
+    """A description for the screen."""
+
+
+class Approximate(Record, kind="approximate"):
+    """`auto` has begun to use local steps or compression, which change the optimisation."""
+
     text: str
     """A description for the screen."""
 

@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import coterie
 from coterie.agents.user_loop import api
 from coterie.agents.user_loop.gradient_accumulation import AccumulatingLoader
+from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
-from coterie.agents.user_loop.script import GroupAgent
 from coterie.errors import CheckpointError, JobError
 from tests.support.stand_in_gpu import stand_in_gpu
 
@@ -158,7 +158,8 @@ def test_alone_a_step_is_due_at_the_end_of_an_epoch() -> None:
     loader = AccumulatingLoader(DataLoader([1, 2, 3]), 2, nn.Identity(), MicroBatchWeights(list, 2))
     due = []
     for _ in loader:
-        due.append(loader.is_due)
+        with loader.backward(torch.zeros(())):
+            due.append(loader.is_due)
         loader.is_gradient_used = loader.is_due
     assert due == [False, True, True]
 

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -40,7 +40,6 @@ from coterie.tasks.base import MultiSourceTask
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
-from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
@@ -59,6 +58,24 @@ REPORT_INTERVAL_S = 0.25  # short rounds are reported together
 ALONE_REPORT_INTERVAL_S = 2.0  # a single agent's reports change no shares
 
 T = TypeVar("T")
+
+
+class CarriedState(Protocol):
+    """The state of a user's script, which is saved and copied with the agent's own."""
+
+    @property
+    def needs_catch_up(self) -> bool:
+        """Whether `catch_up` has to be called before the script's next request."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any]) -> None: ...
+
+    def catch_up(self, is_final: bool) -> None:
+        """Bring the script to the loaded state. `is_final` means that the run has ended."""
+
+    def repeat_step(self) -> None:
+        """Prepare the script to compute its latest step again."""
 
 
 @dataclass
@@ -108,10 +125,13 @@ class GroupMember:
     batch_in_progress: int = 0  # the size of the batch that is being computed
     raised_reason: str = ""  # the last exception of the user's code, if there was one
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
+    script_state: CarriedState | None = None
+    is_computing: bool = False  # whether a round's update is being computed
+    waited_s: float = 0.0  # for other agents, within the current computation
 
     def __post_init__(self) -> None:
         task, seed = self.learner.task, self.learner.setup.seed
-        self.sample_order = sample_order_of(task, seed)
+        self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
@@ -158,6 +178,15 @@ class GroupMember:
         """The device of the updates. It is the CPU unless gradients are only averaged."""
         keeps_device = self.active_strategy.keeps_gradients_on_device
         return self.learner.trained.device if keeps_device else torch.device("cpu")
+
+    @property
+    def repeats_aborted_steps(self) -> bool:
+        """Whether a new group computes an aborted step again, on the whole batch.
+
+        Otherwise a lost agent's samples would form an extra step, which a script does not expect.
+        """
+        has_common_steps = self.strategy is not None and self.strategy.has_common_steps
+        return has_common_steps and self.learner.setup.user_loop is not None
 
     @property
     def held_round(self) -> int:
@@ -304,6 +333,9 @@ class GroupMember:
         self, work: RoundWork, batches: Batches, compute_s: float, now_s: float
     ) -> None:
         """Record a computation on some batches that has just ended."""
+        waited_s, self.waited_s = self.waited_s, 0.0
+        compute_s -= waited_s
+        work.exchange_s += waited_s
         work.compute_s += compute_s
         if num_samples := sum(map(len, batches)):
             self.pending_report.add_compute_time(num_samples, len(batches), compute_s, now_s)
@@ -356,6 +388,14 @@ class GroupMember:
             reports=(*self.sent_reports, *([unsent] if unsent else [])),
         )
 
+    def cancel_round(self) -> None:
+        """Give up the pending contribution, because its round will be computed again."""
+        if self.pending is not None and self.script_state and self.repeats_aborted_steps:
+            self.script_state.repeat_step()
+        if self.pending is not None and (user_loop := self.learner.setup.user_loop) is not None:
+            user_loop.undo_turns()
+        self.drop_pending()
+
     def drop_pending(self) -> None:
         """Give up the pending contribution, which no longer counts."""
         if self.pending is not None:
@@ -381,18 +421,23 @@ class GroupMember:
     def snapshot(self) -> Snapshot:
         """Return this agent's whole state as of the last committed round."""
         agreed, local = self._global_parts(), self.learner.trained.value_parts()
+        script = {"script": self.script_state.state_dict()} if self.script_state else {}
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
             memory=self.memory,
             agreed_N=Concatenation(agreed),
             weights=self.learner.weight_views(self.constrained_params()),
-            private=self.learner.private_state(),
+            private=self.learner.private_state() | script,
             here_N=None if self.has_global_params() else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:
         """Return to the state in which the snapshot was taken."""
+        if snapshot.round == self.committed_round:  # the script has taken every step itself
+            self.cancel_round()
+        elif self.script_state and "script" in snapshot.private:
+            self.script_state.load_state_dict(snapshot.private["script"])
         self.learner.restore(snapshot.weights, snapshot.private)
         agreed_N = as_vector(snapshot.agreed_N)
         self.learner.load_vector(

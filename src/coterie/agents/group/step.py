@@ -6,8 +6,8 @@
 4. `apply` steps the optimizer on the result, or moves the global parameters by it.
 
 An aborted exchange is repeated with the same contribution in the next group, so a lost agent costs
-the others no computation. Two fast paths do all four at once within `compute`: an agent that trains
-alone, and a plain all-reduce during the backward pass.
+the others no computation. Only a script's step is computed again. Two fast paths do all four at
+once within `compute`: an agent that trains alone, and a plain all-reduce during the backward pass.
 
 Shape suffixes: N trainable parameters, F those of the round's fragment, K the shared part of these.
 """
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -53,7 +54,7 @@ from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncRes
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.strategy import LocalContribution, Memories
 from coterie.training.parameter_vector import mark_missing
-from coterie.training.user_loop import LoopEnded, StepSkipped
+from coterie.training.user_loop import LoopEnded, RoundPlan, StepSkipped
 from coterie.transport.control.messages import RoundSkipped
 from coterie.transport.data.nccl import have_own_gpus
 from coterie.types import Layout, Message
@@ -70,6 +71,7 @@ def train_round(
     if strategy.exchange.quorum and (yield from _accept_closed_round(member, round_number, leases)):
         return Outcome.COMMITTED
     work = begin_round(member, round_number, data_epoch, leases)
+    yield from _replace_prefetched_batch(member, data_epoch)
     update_N = yield from compute(member, work)
     if isinstance(update_N, Outcome):
         return update_N
@@ -121,7 +123,11 @@ def begin_round(
     batches = list(member.sample_order.batches(data_epoch, lease))
     if (user_loop := member.learner.setup.user_loop) is not None:
         user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
+        has_grid = any(other.grid for other in leases.values())
+        user_loop.round_plan = RoundPlan(member.name, leases) if has_grid else None
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
+    if (count_round := member.learner.setup.count_round) is not None:
+        count_round(round_number, member.name, leases)
     member.learner.stated_weight = None
     work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
     work.shares, work.batches = member.shares(leases), batches
@@ -130,11 +136,27 @@ def begin_round(
     return work
 
 
+def _replace_prefetched_batch(member: GroupMember, data_epoch: int) -> EffectGenerator[None]:
+    """Let a script use up a batch that it fetched for an earlier group, in a step that is void."""
+    loop = member.learner.setup.user_loop
+    if loop is None or not (member.repeats_aborted_steps and loop.holds_wrong_batch(data_epoch)):
+        return
+
+    def refetch() -> None:
+        with suppress(StepSkipped, LoopEnded):  # the next request finds an ended loop too
+            loop.idle_step(data_epoch, followed_by="same step")
+
+    yield effects.AwaitUserLoop(refetch)
+    if member.script_state is not None:
+        member.script_state.repeat_step()
+
+
 def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Compute this agent's update, or return an outcome if there is nothing left to exchange.
 
     An agent whose values are not finite skips the round: it contributes zeros with a weight of 0.
     """
+    member.is_computing = True
     try:
         update_N = yield from _computation(member, work)
         if isinstance(update_N, Outcome):
@@ -150,6 +172,8 @@ def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Ou
         if isinstance(error, LoopEnded) and not member.active_strategy.exchange.asynchronous:
             raise
         work.loss_sum, work.skip_reason = 0.0, str(error)
+    finally:
+        member.is_computing = False
     if work.skip_reason:
         return (yield from _skip_round(member, work))
     if work.missed_step_reason:
@@ -164,7 +188,7 @@ def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor
     match member.path.computation:
         case Computation.ALONE if work.batches:
             return _step_alone(member, work)
-        case Computation.STREAMED if _can_stream(member, work.round):
+        case Computation.STREAMED if _can_stream(member, work):
             return _step_on_streamed_mean(member, work)
         case Computation.ALONE | Computation.STREAMED | Computation.GRADIENT:
             return _compute_gradient(member, work)
@@ -177,6 +201,7 @@ def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor
 
 def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor]:
     if not work.batches:
+        yield from _take_idle_step(member, work)
         return member.learner.trained.no_gradient()
     (batch,) = work.batches
     loss, gradient_N = yield from member.timed(
@@ -187,6 +212,21 @@ def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     return gradient_N
 
 
+def _take_idle_step(member: GroupMember, work: RoundWork) -> EffectGenerator[None]:
+    """Pass a script through a round without samples, so that its counters and averages advance."""
+    learner = member.learner
+    if learner.setup.user_loop is None or learner.needs_closure:  # such a script steps by itself
+        return
+    idle_step = learner.setup.user_loop.idle_step
+
+    def run() -> None:
+        with learner.random_state:
+            idle_step(work.data_epoch)
+        learner.follow_script()
+
+    yield from member.timed(work, run, ())
+
+
 def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
     """Step on each batch. The previous round's exchange may overlap with the first steps."""
     scales = private_parameters.gradient_scales(member, work.round, work.shares.leases)
@@ -194,6 +234,9 @@ def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
     if not (yield from _finish_previous_sync(member, work.round)):
         return Outcome.RESTART
+    if not work.batches:
+        with suppress(StepSkipped):
+            yield from _take_idle_step(member, work)
     work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
     member.learner.release_gradients()
     return member.learner.vector()
@@ -516,12 +559,15 @@ def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor 
     return Outcome.COMMITTED
 
 
-def _can_stream(member: GroupMember, round_number: int) -> bool:
+def _can_stream(member: GroupMember, work: RoundWork) -> bool:
     """Return whether all agents stream this round's gradients, since all have to do the same.
 
     In a round that began in an earlier group, another agent may hold its contribution already.
     """
-    is_new = round_number > member.last_valid_round
+    has_idle_members = len(work.shares.counted) < len(member.membership.members)
+    if has_idle_members and member.learner.setup.user_loop is not None:
+        return False
+    is_new = work.round > member.last_valid_round
     has_peers = len(member.cohort) > 1
     return is_new and has_peers and member.streams_gradients and member.learner.can_stream
 
@@ -618,7 +664,8 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         buffers.learned = counts_B.nonzero().flatten().tolist()
     if buffers.learned:
         weight = work.shares.sample_weights.get(member.name, 0.0)
-        weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
+        if not member.repeats_aborted_steps:
+            weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
         buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))
 
 

@@ -94,6 +94,7 @@ class ShareValue(WorkerEffect):
 
     key: str
     value: str
+    collected_in: tuple[int, int] | None = None  # see `SharedValue`
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,13 @@ class StreamGradient(WorkerEffect):
 
     run: Callable[[Callable[[Tensor], None]], Any]
     batch_sizes: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class SumWithinStep(WorkerEffect):
+    """All-reduce a vector from within a computation. Waiting for it does not count as stuck."""
+
+    vector_N: Tensor
 
 
 @dataclass(frozen=True)

@@ -159,8 +159,9 @@ class AgentEffectExecutor:
                 return self._compute(run, is_limited=not isinstance(effect, effects.ComputeMetrics))
             case effects.AwaitUserLoop(run):
                 return run()
-            case effects.ShareValue(key, value):
-                return self._client.share_value(SharedValue(key=key, value=value))
+            case effects.ShareValue(key, value, when):
+                own = SharedValue(key=key, value=value, collected_in=when)
+                return self._share_value(own)
             case effects.CheckReachable(endpoints):
                 return dial(endpoints)
             case effects.AbandonCollective(handle):
@@ -168,6 +169,12 @@ class AgentEffectExecutor:
         if self._client.inbox.has_urgent():
             raise Aborted("a new membership was announced")
         return self._communicate(effect)
+
+    def _share_value(self, own: SharedValue) -> str:
+        """Count the call as progress, because the coordinator does not respond to a stuck agent."""
+        if self._client.computing_since_s is not None:
+            self._client.computing_since_s = time.monotonic()
+        return self._client.share_value(own)
 
     def _with_cpu_time(self, message: WireMessage) -> WireMessage:
         """Add this process's CPU time to a round report. Other messages pass unchanged."""
@@ -180,6 +187,9 @@ class AgentEffectExecutor:
         match effect:
             case effects.StreamGradient(run, _):
                 return self._stream_gradient(run)
+            case effects.SumWithinStep(vector_N):
+                with self._waiting_for_peers():
+                    return self._transports.active_transport.all_reduce(vector_N)
             case effects.FormGroup(membership):
                 return self._transports.form_group(membership)
             case effects.StartCollective(collective):

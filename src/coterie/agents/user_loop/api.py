@@ -19,10 +19,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
-from coterie.agents.user_loop.micro_batches import MicroBatchWeights
+from coterie.agents.user_loop.drawn_batches import DrawnSamples, drawn_loader
+from coterie.agents.user_loop.gradient_accumulation import AccumulatingLoader, wrap_for_accumulation
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.proxies import step_loader
+from coterie.agents.user_loop.registered_state import RegisteredState
 from coterie.agents.user_loop.script_calls import clip_norm
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.agents.user_loop.tracked_script import SingleScores, TrackedScript, open_run
@@ -48,6 +49,9 @@ class ScriptAgent(ABC):
 
     name: str
     things: PreparedObjects | None = None
+
+    def __init__(self) -> None:
+        self._registered = RegisteredState()
 
     @property
     def device(self) -> str:
@@ -110,6 +114,23 @@ class ScriptAgent(ABC):
             JobError: If the value has another type, or the first epoch has not begun.
         """
 
+    def gather(self, tensor: Tensor) -> Tensor:
+        """Concatenate a tensor over the agents, for a loss that needs the whole batch.
+
+        Gradients flow back to every agent. All agents must make the same calls in a training step.
+        During evaluation, and in a script that runs alone, the tensor is returned unchanged.
+
+        Args:
+            tensor: A tensor whose first dimension runs over this agent's part of the batch.
+
+        Returns:
+            The rows of all agents, in the same order on every agent and in every call of a step.
+
+        Raises:
+            JobError: If the run's strategy may take local steps. Use `--exact`.
+        """
+        return tensor
+
     def clip_grad_norm_(self, *given: Any, max_norm: float | None = None) -> None:
         """Clip the norm of the combined gradient in every step from now on.
 
@@ -145,15 +166,19 @@ class ScriptAgent(ABC):
         accumulate: int = 1,
         reduction: Reduction = "auto",
         check_data: bool = True,
+        stable_shares: bool | None = None,
     ) -> tuple[Any, ...]:
-        """Share a model, its optimizers, a DataLoader and any schedulers among the agents.
+        """Share models, their optimizers, a DataLoader and any schedulers among the agents.
 
         Args:
-            things: The model, its optimizers, the training loader and any schedulers.
+            things: The models, their optimizers, the training loader and any schedulers.
             accumulate: The number of batches that make one optimizer step.
             reduction: Whether the loss is a "mean" or a "sum" over the batch. By default this is
                 read from the autograd graph, for each term of the loss.
             check_data: Whether agents compare a few samples to check that they have the same data.
+            stable_shares: Whether each agent keeps the same rows of every batch, for a loop that
+                carries state between batches. The default is True for a model with recurrent
+                layers and a loader without `shuffle=True`.
 
         Returns:
             The objects that the script uses in place of `things`, in the same order.
@@ -170,13 +195,58 @@ class ScriptAgent(ABC):
         if not isinstance(accumulate, int) or accumulate < 1:
             raise JobError(f"`accumulate` must be an integer of at least 1, but is {accumulate!r}.")
         prepared = PreparedObjects.of(things)
-        self.things = replace(prepared, reduction=reduction, checks_data=check_data)
+        check_data &= not isinstance(prepared.loader.dataset, DrawnSamples)
+        self.things = replace(
+            prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
+        )
         self.things.model.to(self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start
                 optimizer.load_state_dict(optimizer.state_dict())
         replacements = self._wrap(self.things, accumulate)
+        loader = prepared.loader
+        if isinstance(samples := loader.dataset, DrawnSamples):
+            replacements[id(loader)] = samples.as_function(replacements.get(id(loader), loader))
         return tuple(replacements.get(id(thing), thing) for thing in things)
+
+    def batches(self, get_batch: Callable[..., Any], batch_size: int) -> DataLoader[Any]:
+        """Wrap a function that draws random batches, so that `prepare` takes it as the loader.
+
+        `prepare` then returns a function with the same arguments, which gives this agent's rows of
+        the next batch. Under `torch.no_grad()`, it calls the original function.
+
+        Args:
+            get_batch: A function that returns a tensor, or a tuple, list or dict of tensors. It
+                must draw with the global CPU generator of torch, NumPy or `random`.
+            batch_size: The first dimension of these tensors.
+
+        Returns:
+            The object to pass to `prepare`.
+        """
+        return drawn_loader(get_batch, batch_size)
+
+    def register_state(self, **objects: Any) -> None:
+        """Register state of the script that has to survive a failure and a resume.
+
+        The objects are saved in the run's checkpoints, and are restored in place on an agent that
+        joins late or resumes. Call this before the first epoch::
+
+            progress = {"best_loss": math.inf, "bad_epochs": 0}
+            me.register_state(progress=progress, ema=ema)
+
+        Args:
+            objects: Objects with `state_dict` and `load_state_dict`, or tensors, dicts, lists,
+                dataclasses and `SimpleNamespace` objects that hold tensors and plain values.
+
+        Raises:
+            JobError: If an object cannot be restored, or training has already begun.
+        """
+        if self.has_begun():
+            raise JobError(
+                "The script calls me.register_state after training has begun. Call it before the "
+                "first epoch."
+            )
+        self._registered.add(objects)
 
     @abstractmethod
     def say(self, text: str, end: str = "\n") -> None:
@@ -321,7 +391,7 @@ class SingleAgent(ScriptAgent):
     is_first = True
     should_stop = False
     _max_norm: float | None = None
-    _weights: MicroBatchWeights | None = None
+    _accumulating: AccumulatingLoader | None = None
     _scores: SingleScores | None = None
     _trackers: Sequence[str] = ()
 
@@ -333,8 +403,8 @@ class SingleAgent(ScriptAgent):
         self._trackers = installed_trackers(trackers)
 
     def weigh(self, weight: float) -> None:
-        if self._weights is not None:
-            self._weights.state(weight)
+        if self._accumulating is not None:
+            self._accumulating.weigh(weight)
 
     def agree(self, value: T) -> T:
         return value
@@ -371,7 +441,7 @@ class SingleAgent(ScriptAgent):
         needs_wrapping = DeviceLoader.is_needed(loader, self.device)
         wrapped_loader: Any = DeviceLoader(loader, self.device) if needs_wrapping else loader
         if accumulate > 1:
-            replacements, self._weights = wrap_for_accumulation(
+            replacements, self._accumulating = wrap_for_accumulation(
                 prepared, wrapped_loader, accumulate
             )
             return replacements

@@ -19,6 +19,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from coterie.agents.user_loop.whole_batch import GATHERED
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
 
@@ -43,6 +44,10 @@ UNKNOWN_WARNING = (
     "The loss is a sum divided by a number that does not match the batch, and is treated as a mean "
     "over samples. If that number is a count, such as of tokens, pass it to me.weigh before "
     'loss.backward(). If it is a constant, pass reduction="sum" to me.prepare.'
+)
+COUNT_NOTICE = (
+    "The loss is a sum divided by a number that Coterie takes for the samples or tokens of the "
+    'step. If that number is a constant, pass reduction="sum" to me.prepare.'
 )
 TOO_MANY_TERMS_ERROR = (
     "The loss has too many terms for Coterie to find all of its sums over the batch. Pass "
@@ -94,7 +99,7 @@ def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
         found = list(_terms(waiting, num_samples))
     except AttributeError:
         return LossTerms([], has_means=True)
-    sums = [term for term in found if term is not None]
+    sums = [term for term in found if term is not None and not _is_gathered(term.node)]
     return LossTerms(sums, has_means=len(sums) < len(found), is_complete=not waiting)
 
 
@@ -113,13 +118,25 @@ def _terms(waiting: list[SummedTerm], num_samples: int) -> Iterator[SummedTerm |
         if kind in ("Sum", "Mean") and not _reduces_batch(node, num_samples):
             waiting += _inputs(term)
         elif kind == "Sum" or saved_by(node, "reduction", None) == SUM_REDUCTION:
-            if _depends_on_samples(node):
+            if depends_on_samples(node):
                 yield _with_inner_scale(replace(term, shape=_input_shape(node)))
         elif kind in _LINEAR or _is_scaling(node):
             waiting += _inputs(_scaled(term, node))
-        elif kind == "Mean" or _depends_on_samples(node):
+        elif kind == "Mean" or depends_on_samples(node):
             yield None
     yield None
+
+
+def _is_gathered(node: Any) -> bool:
+    """Return whether a sum has all its samples from `me.gather`, so that it is already complete."""
+    waiting, seen = [node], {node}
+    while waiting:
+        if _kind(below := waiting.pop()) == "AccumulateGrad" and below.variable.numel() > 1:
+            return False  # a single value may be a learned temperature
+        if not below.metadata.get(GATHERED):
+            waiting += (children := set(_children(below)) - seen)
+            seen |= children
+    return any(each.metadata.get(GATHERED) for each in seen)
 
 
 def _kind(node: Any) -> str:
@@ -227,7 +244,7 @@ def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
     return has_all and weights.is_floating_point() and abs(float(weights.sum()) - 1) < 1e-3
 
 
-def _depends_on_samples(node: Any) -> bool:
+def depends_on_samples(node: Any) -> bool:
     """Return whether a term depends on samples, unlike a penalty on the parameters."""
     waiting, seen = _children(node), set[Any]()
     num_parameters, num_constants, has_products = 0, 0, False
@@ -359,6 +376,25 @@ class SummedLosses:
         self._reduction, self._sizes, self._warn = reduction, sizes or LoaderSizes(), warn
         # A term is judged once: later batches may have a size that makes a constant look like it.
         self._verdicts: dict[tuple[object, ...], _Judged] = {}
+        self._divides_by_count: bool | None = None  # decided by the first loss
+
+    def step_divisor(self, loss: Tensor, num_samples: int, num_step_samples: int) -> float | None:
+        """Return the count by which a script divides a summed loss, or None for other losses.
+
+        Scripts fetch all batches of a step first in order to count their samples or tokens.
+        """
+        if self._reduction != "auto" or self._divides_by_count is False:
+            return None
+        terms = find_terms(loss, num_samples)
+        divisors = {term.divisors for term in terms.sums}
+        found = divisors.pop() if len(divisors) == 1 and not terms.has_means else ()
+        divisor = found[0] if len(found) == 1 and _is_whole(found[0]) else None
+        if self._divides_by_count is None:
+            others = {None, num_samples, *self._sizes.constants}
+            self._divides_by_count = divisor == num_step_samples or divisor not in others
+            if self._divides_by_count:
+                self._warn(COUNT_NOTICE)
+        return divisor if self._divides_by_count else None
 
     @contextmanager
     def scaled(self, loss: Tensor, num_samples: int, factor: float) -> Iterator[bool]:

@@ -31,11 +31,12 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import handover_fraction, report_delay_s
 from coterie.errors import StrategyError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies, steps_on_own_gradients
+from coterie.planner.candidates import candidate_strategies, has_equal_steps, steps_on_own_gradients
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
+from coterie.planner.exact import approximation_notice, exact_strategies
 from coterie.runs import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
@@ -72,6 +73,17 @@ def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
             "than with the other agents. To train on all agents anyway, set agents.use_all=true."
         )
         run.outbox.log(events.RunWarning(text=text))
+
+
+def announce_approximation(run: Run, strategy: Strategy, num_members: int) -> None:
+    """Say once that `auto` has begun to train with an approximate strategy, even in a trial."""
+    planning = run.planning
+    if planning.requested_strategy or planning.is_approximate:
+        return
+    text = approximation_notice(strategy, num_members)
+    if text and not _optimizer_needs(run)[0]:  # such an optimizer leaves no choice
+        planning.is_approximate = True
+        run.outbox.log(events.Approximate(text=text))
 
 
 def _make_decision(run: Run, cause: str) -> Decision:
@@ -149,16 +161,29 @@ def apply_trial_results(measurements: Measurements, decision: Decision, now_s: f
 
 
 def usable_strategies(run: Run) -> Sequence[Strategy] | None:
-    """Return the strategies that the optimizer supports, or None if it supports all.
+    """Return the strategies that the job and its optimizer allow, or None if they allow all.
 
     An optimizer that needs a closure cannot step on a shared gradient. One with a decaying learning
     rate cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
+    if run.job.exact and needs_local_steps:
+        raise StrategyError(
+            "This optimizer or algorithm takes its own steps on each agent, which does not equal "
+            "training on one machine. Remove `exact`."
+        )
+    if run.job.exact:
+        return exact_strategies(run.world)
+    if _counts_steps(run):
+        return list(filter(has_equal_steps, candidate_strategies(run.world)))
     if not (needs_local_steps or forbids_momentum):
         return None
     candidates = candidate_strategies(run.world, needs_local_steps)
     return [strategy for strategy in candidates if not (forbids_momentum and strategy.momentum)]
+
+
+def _counts_steps(run: Run) -> bool:
+    return any(each.ready and each.ready.counts_steps for each in run.membership.members.values())
 
 
 def _optimizer_needs(run: Run) -> tuple[bool, bool]:
@@ -171,6 +196,8 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(unsupported("closure/strategy", run.job.strategy))
+    if _counts_steps(run) and not has_equal_steps(requested):
+        raise StrategyError(unsupported("counted-steps/strategy", run.job.strategy))
     if forbids_momentum and requested.momentum:
         raise StrategyError(unsupported("falling-rate/strategy", run.job.strategy))
 
@@ -277,7 +304,7 @@ def check_plan(run: Run) -> None:
         return
     planning.last_replan_check_s = run.now_s
     update_estimates(run)
-    if run.job.deterministic:
+    if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
     if _would_gain(run, planning.plan):

@@ -51,6 +51,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     )
     if not only_probes:
         _note_holders(run, present)
+    if run.has_begun:
+        run.progress.late_members |= set(present) - set(membership.group.members)
     group = _next_group(run, present, at_once, must_sync)
     membership.group = group.model_copy(update={"only_probes": only_probes})
     membership.is_aborted, membership.abort_reported_at_s = False, None
@@ -358,6 +360,8 @@ def match_group_to_plan(run: Run) -> Steps:
             continue
         holders = _holders(membership)
         wanted = sorted(shares, key=lambda m: (m not in holders, m))
+        if run.job.script is not None:  # the first script saves, so it must have missed the least
+            wanted.sort(key=[*holders, *wanted].index)
         if not planning.is_asynchronous and membership.up_to_date.isdisjoint(wanted):
             wanted = [*holders, *wanted]  # the holders must pass on the parameters first
         yield from choose_transport(run, wanted)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
+from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.rounds.balance import balance_block
 from coterie.coordinator.state.agents import STUCK_ROUNDS
@@ -30,7 +31,7 @@ MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that r
 DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
-    *("every", "strategy", "batch", "parts", "least"),
+    *("every", "strategy", "batch", "parts", "least", "grid"),
 }
 
 
@@ -43,8 +44,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
     assert strategy is not None
     first_round = ledger.next_round
-    if run.job.script:
-        shares = absorb_single_samples(shares)  # a user's loop may not accept a single sample
+    shares = _script_shares(run, shares) if run.job.script else shares
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
@@ -54,6 +54,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         return first_round
     membership.has_equal_optimizers &= not strategy.has_local_steps
     run.progress.issued_strategy = repr(strategy)
+    announce_approximation(run, strategy, len(membership.group.members))
     block = messages.Block(
         term=membership.group.version,
         first_round=leased.first_round,
@@ -70,6 +71,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         tells=_report_round(run, leased.first_round, leased.last_round),
         parts=leased.parts,
         least=min_samples,
+        grid=leased.grid,
         hands_out=not run.progress.edits_gradients,
     )
     membership.last_digest_s = run.now_s if block.digest else membership.last_digest_s
@@ -79,12 +81,25 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     return first_round
 
 
+def _script_shares(run: Run, planned: Mapping[str, int]) -> Mapping[str, int]:
+    """Return the shares for a user's loop, which may reject single samples or need stable rows."""
+    progress = run.progress
+    if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
+        progress.script_shares = absorb_single_samples(planned)
+    return progress.script_shares
+
+
 def _block_size(run: Run) -> tuple[int, int]:
     """Return the next block's number of rounds and steps per round, within the job's step limit."""
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
     num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
-    steps_left = run.job.until.get("steps", math.inf) - run.progress.ledger.num_issued_steps
+    num_issued, limit = run.progress.ledger.num_issued_steps, run.job.until.get("steps", math.inf)
+    # A round ends with a script's last step, so that the script saves synchronised weights.
+    stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
+    if (last_step := max(stated, default=0)) > num_issued:
+        limit = min(limit, last_step)
+    steps_left = limit - num_issued
     if steps_left >= num_rounds * num_steps:
         return num_rounds, num_steps
     steps_left = math.ceil(steps_left)
@@ -120,6 +135,10 @@ def _lease(
     if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
         log_ledger(run)
     batch, parts = common_batch(run), parts_for_shares(run, shares)
+    is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
+    follows_loader = run.job.script is not None and run.job.script.order == "loader"
+    if follows_loader and is_whole and batch is None and min_samples > 1:
+        return ledger.lease_batches(shares, num_steps, num_rounds, max_epochs(run))
     block = ledger.lease_rounds(
         shares, num_steps, num_rounds, max_epochs(run), batch, parts, min_samples
     )

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.coordinator.state.base_run import Outbox
+from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks
@@ -38,12 +39,16 @@ class TrainingProgress:
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
+        self.script_shares: dict[str, int] = {}  # of the newest block
+        self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients
         self.awaited_scripts: set[str] = set()  # members whose loops may start another epoch
         # Remote agents whose scripts have ended before the others.
         self.ended_guests: set[str] = set()
         self.finished_guests: set[str] = set()  # those of them that were told to leave
+        self.late_members: set[str] = set()  # that joined the group during training
         self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
+        self.collected_values = CollectedValues()
         self.script_end_reason = ""  # once a loop has ended
 
     def commit_reports(self, reports: Iterable[RoundReport]) -> None:
