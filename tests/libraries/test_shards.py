@@ -47,6 +47,10 @@ LABELS = TOKENS.flip(0)
 POSITIONS = torch.cat([torch.arange(length) for length in LENGTHS])
 
 
+def in_ci(*families):
+    return [f if f in families else pytest.param(f, marks=pytest.mark.long) for f in FAMILIES]
+
+
 def saved(family, folder, **changes):
     """Save a model in bfloat16, and return its source and the float32 model that it loads as."""
     torch.manual_seed(0)
@@ -91,7 +95,7 @@ def train(parameters, compute_loss):
 
 
 @pytest.mark.parametrize("lora", [LORA, None], ids=["lora", "full"])
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", in_ci("gemma3_text", "gpt2", "qwen3_moe"))
 def test_training_equals_that_of_the_whole_model(family, lora, tmp_path, monkeypatch):
     monkeypatch.setattr(causal_lm, "CHUNK_LOGITS", 0)
     monkeypatch.setattr(causal_lm, "MIN_CHUNK_TOKENS", 5)
@@ -104,7 +108,7 @@ def test_training_equals_that_of_the_whole_model(family, lora, tmp_path, monkeyp
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", in_ci("gemma3_text"))
 def test_the_check_accepts_known_families(family, tmp_path):
     source, _ = saved(family, tmp_path)
     check_architecture(source)

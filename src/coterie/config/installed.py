@@ -91,6 +91,8 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
     if isinstance(job.task, LanguageModelSpec):
         for package in ("transformers", "peft") if job.task.lora else ("transformers",):
             yield package, "fine-tuning a language model"
+        if job.task.lora and job.task.bits in (4, 8):
+            yield "bitsandbytes", f"storing weights in {job.task.bits} bits"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
     if changes_imports(job):

@@ -38,7 +38,7 @@ def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     if source.trust_remote_code:  # it was read from the model's file, without a tiny copy's sizes
         config = type(config).from_dict(copy.deepcopy(dict(source.config)))
         config.name_or_path = source.name
-    revision = {"code_revision": source.commit} if _is_remote(source, config) else {}
+    revision = {"code_revision": source.commit} if _loads_code(source, config) else {}
     try:
         with seeded(0, "weights"):
             return transformers.AutoModelForCausalLM.from_config(
@@ -55,7 +55,13 @@ def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
         ) from error
 
 
-def _is_remote(source: ModelSource, config: Any) -> bool:
+def _loads_code(source: ModelSource, config: Any) -> bool:
+    """Return whether transformers will load the model's own code, which it then registers."""
+    import transformers
+
+    known = transformers.MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+    if known is not None and not known.__module__.startswith("transformers."):
+        return False
     return source.trust_remote_code and "AutoModelForCausalLM" in getattr(config, "auto_map", ())
 
 
