@@ -65,7 +65,7 @@ AGENTS = (*CORES,)
 NUM_TRAIN, NUM_VALIDATION = 512, 4
 BATCH, SPEED_BATCH = 4, 12
 ALONE_BATCHES, FSDP_BATCHES = (12, 6, 3), (7, 4, 1)
-KILL_STEPS = 20
+KILL_STEPS = 8
 ROUNDING = 1e-3  # of the weights' change; a lost or repeated step gives about 1 / KILL_STEPS
 
 
@@ -79,7 +79,7 @@ def write_small_model(folder: Path, texts: Sequence[str]) -> Path:
     fast = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>")
     fast.save_pretrained(folder)
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 4}
-    config = transformers.LlamaConfig(vocab_size=300, num_hidden_layers=6, **sizes)
+    config = transformers.LlamaConfig(vocab_size=300, num_hidden_layers=4, **sizes)
     torch.manual_seed(0)
     transformers.LlamaForCausalLM(config).save_pretrained(folder)
     return folder
@@ -297,7 +297,8 @@ def measure_kills(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
             progress(str(failure))
         else:
             if not select(events, kind="agent", state="lost"):
-                continue  # The run ended before the kill.
+                duration_s *= 0.8  # The run ended before the kill.
+                continue
             row |= compare_weights(folder / trial["name"], folder / "calm", start)
             row |= {"continued": True, "equal": row["relative difference"] < ROUNDING}
             row["pause s"] = last(events, "summary").get("pause_s", 0.0)

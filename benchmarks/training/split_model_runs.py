@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import re
@@ -24,6 +25,8 @@ from coterie.runs.event_log import follow
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.
 PRELOADED = [
+    *("benchmarks.training.split_model", "coterie.shards.check", "torch._dynamo"),
+    *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(
         "coterie.launch.split_run",
@@ -131,6 +134,7 @@ def enforced_testbed(hosts: Sequence[Host]) -> Iterator[Bed]:
 def _run_command(words: list[str], log: Path) -> None:
     from coterie.cli import app
 
+    gc.freeze()  # A collection would copy all pages that are shared with the parent.
     with log.open("w") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -9,8 +10,10 @@ import pytest
 import torch
 import yaml
 from safetensors.torch import load_file
+from typer.testing import CliRunner
 
 import coterie
+from coterie.cli import app
 from coterie.runs import checkpoint
 from coterie.serving import export_split, language_run
 from coterie.tasks.language_model.model import adapter_weights, load_base, with_adapter
@@ -59,6 +62,15 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
         base = peft.PeftConfig.from_pretrained("adapter").base_model_name_or_path
         adapted = peft.PeftModel.from_pretrained(load(base, dtype=torch.float32), "adapter")
         torch.testing.assert_close(adapted(TOKENS).logits, expected)
+
+
+def test_evaluation_gives_the_loss_of_the_exported_model():
+    write_run("gpt2", None)
+    assert export("split", "--out", "whole").exit_code == 0
+    commands = (["evaluate", name, "chats.jsonl", "--json"] for name in ("split", "whole"))
+    results = [CliRunner().invoke(app, command) for command in commands]
+    run_loss, exported_loss = (json.loads(result.stdout)["test_loss"] for result in results)
+    assert run_loss == pytest.approx(exported_loss)
 
 
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
