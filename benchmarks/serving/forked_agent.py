@@ -5,16 +5,16 @@ The commands are forked after the imports, so that replacing a killed agent take
 
 from __future__ import annotations
 
-import importlib
 import os
 import sys
 
 from coterie.cli import app
+from coterie.serving.stages.generation_stage import GenerationStage
+from coterie.stages.worker import StageContext
 
 
 def main() -> None:
-    for name in ("coterie.serving.stages.generation_stage", "transformers.modeling_utils"):
-        importlib.import_module(name)
+    GenerationStage(StageContext())  # imports transformers
     for _ in sys.stdin:
         if not (pid := os.fork()):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

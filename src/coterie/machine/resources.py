@@ -163,6 +163,16 @@ def memory_limit_bytes(root: Path = ROOT) -> int:
     return _smallest_limit(_memory_limit_bytes, physical, root)
 
 
+def memory_group_id(root: Path = ROOT) -> int:
+    """Identify the control group whose memory limit this process shares, or return 0.
+
+    Containers see their own groups under the same path, but with different inodes.
+    """
+    group, limit_bytes = cgroup_of("memory", root), memory_limit_bytes(root)
+    downward = reversed(group.lineage() if group else ())
+    return next((p.stat().st_ino for p in downward if _memory_limit_bytes(p) == limit_bytes), 0)
+
+
 def memory_available_bytes(root: Path = ROOT) -> int:
     """Return the available memory, including file caches that the kernel can drop.
 

@@ -9,7 +9,7 @@ from statistics import fmean
 import torch
 
 from coterie.machine.memory_limit import release_freed_memory, share_bytes
-from coterie.machine.resources import granted_cores, machine_id
+from coterie.machine.resources import granted_cores, machine_id, memory_group_id
 from coterie.machine.torch_device import (
     device_free_bytes,
     device_id,
@@ -30,7 +30,7 @@ CPU_TOKENS, GPU_TOKENS = 128, 2048
 class AgentReport:
     """What an agent has measured about itself, and the coordinator about its link."""
 
-    device: str  # identifies the machine too
+    device: str  # identifies the machine too, and a container with its own memory limit
     cores: float
     limit_bytes: int | None
     used_bytes: int
@@ -65,8 +65,9 @@ class AgentService:
         flops_per_s, read_bytes_per_s = measure_speed(device)
         release_freed_memory()
         torch.cuda.empty_cache()
+        group = memory_group_id() if device == "cpu" else 0
         report = AgentReport(
-            device=f"{machine_id()} {device_id(device)}",
+            device=f"{machine_id()} {device_id(device)} {group}",
             cores=duty * min(granted_cores(), torch.get_num_threads()),
             limit_bytes=self._context.memory_bytes,
             used_bytes=used_bytes(device),

@@ -21,7 +21,7 @@ from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
 from coterie.transport.data.calls import CallLost
 
 # A plan must cache the first of these lengths that fits. It gives any spare memory to the caches.
-CONTEXT_TOKENS = (8192, 4096, 2048, 1024, 512)
+CONTEXT_TOKENS = (8192, 4096, 2048, 1536, 1280, 1024, 768, 512)
 BATCH_TOKENS = 128
 DRAIN_POLL_S = 0.05
 

@@ -46,7 +46,8 @@ class GenerationStage:
         self._task = context.offer.get("run", {}).get("task") or {}
         require_package("transformers", "a language model")
         # The agent's idle memory is measured next, and must include these imports.
-        importlib.import_module("transformers.modeling_utils")
+        for name in ("auto.modeling_auto", "llama.modeling_llama"):
+            importlib.import_module(f"transformers.models.{name}")
         if self._task.get("lora"):
             require_package("peft", "LoRA")
             importlib.import_module("peft")
