@@ -13,6 +13,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError
@@ -25,9 +26,10 @@ from coterie.runs.audit import audit
 from coterie.runs.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.shards.weights import trained_tensors
-from coterie.stages import training_compression
+from coterie.stages.training import compression
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
 from tests.stages.threads import SLOW, use_threads
+from tests.support.refusals import refusal
 
 SCHEDULERS = "torch.optim.lr_scheduler"
 ADAMW = {"call": "torch.optim:AdamW", "with": {"lr": 0.01, "eps": 1e-4}}
@@ -191,7 +193,7 @@ def test_a_run_resumes_from_one_device_on_a_split_and_back(root, threads, on_one
 def test_slow_links_compress_unless_the_loss_changes(
     root, threads, on_one_device, monkeypatch, tolerance, codec
 ):
-    monkeypatch.setattr(training_compression, "MAX_LOSS_CHANGE", tolerance)
+    monkeypatch.setattr(compression, "MAX_LOSS_CHANGE", tolerance)
     threads.machine = replace(SLOW, link_bytes_per_s=100.0)
     result = train(root, {"stages": 2, "precision": "auto"})
     assert [event["codec"] for event in events_of(result, "compression")] == [codec, codec]
@@ -215,7 +217,6 @@ def test_a_diverging_run_fails(root, threads):
 @pytest.mark.parametrize(
     ("task", "keys", "message"),
     [
-        ({"stages": 2}, {"strategy": "diloco(4)"}, "do not support `strategy`"),
         ({"stages": 2}, {"agents": 1}, "2 stages need 2 agents"),
         ({"bits": 8}, {}, "frozen weights"),
         ({"stages": 2}, {"optimizer": "torch.optim:LBFGS"}, "LBFGS cannot train a split model"),
@@ -227,6 +228,30 @@ def test_a_refused_job_leaves_no_folder(root, threads, task, keys, message):
     with pytest.raises(CoterieError, match=message):
         train(root, task, name="refused", **keys)
     assert not (root / "runs" / "refused").exists()
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"strategy": "diloco(4)"}, refusal("split/strategy")),
+        ({"deterministic": True}, refusal("split/deterministic")),
+        ({"engine": {"kind": "ray"}}, refusal("split/engine")),
+        ({"agents": 2, "baselines": ["solo"]}, refusal("split/baselines")),
+        ({"agents": 2, "drill": {"kill": "agent-0"}}, refusal("split/drill")),
+        ({"agents": {"local": 2, "spares": 1}}, refusal("split/agents.spares")),
+        ({"agents": {"local": 2, "use_all": True}}, refusal("split/agents.use_all")),
+        ({"agents": {"remote": 1, "key_minutes": 5}}, refusal("split/agents.key_minutes")),
+    ],
+)
+def test_keys_that_a_split_cannot_honour_are_refused(root, keys, message):
+    with pytest.raises(CoterieError, match=message):
+        is_split(job_of(root, {"stages": 1}, **keys))
+
+
+def test_an_agent_refuses_a_whole_model_that_exceeds_its_limit(root):
+    check_memory_limit(job_of(root), 2 * 10**9)
+    with pytest.raises(CoterieError, match=r"start the run with --memory 0\.1GB"):
+        check_memory_limit(job_of(root), 10**8)
 
 
 def test_only_a_model_that_does_not_fit_is_split_by_default(root):
@@ -251,6 +276,7 @@ def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
     explained = " ".join(CliRunner().invoke(app, ["explain", "big"]).output.split())
     assert "train as a pipeline of 2 stages" in explained
     assert "in 16 bits" in explained
+    assert explained.count(" used up to ") == 3
 
 
 @pytest.mark.processes

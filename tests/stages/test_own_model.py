@@ -16,7 +16,7 @@ from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
 from coterie.model_split import Shard
 from coterie.shards.own_model import ModelOnDisk
-from coterie.stages.training_own_model import SplitOwnModel
+from coterie.stages.training.own_model import SplitOwnModel
 from tests.stages.threads import use_threads
 
 TAGGER = {

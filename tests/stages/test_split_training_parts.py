@@ -1,12 +1,17 @@
-"""The check of optimizers, and the codecs of activations."""
+"""The optimizers, codecs and memory limits of split training."""
 
 from __future__ import annotations
+
+import threading
 
 import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.stages.training_codecs import BFLOAT16, INT8, decode, encode
+from coterie.machine import memory_limit
+from coterie.model_split import ModelSize, PartSize, StageMachine, Training
+from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.stages.training.codecs import BFLOAT16, INT8, decode, encode
 from coterie.training.shard_optimizer import check_per_parameter, whole_optimizer
 from coterie.types import Layout
 
@@ -58,3 +63,24 @@ def test_large_channels_do_not_cost_the_others_their_precision(codec, max_fracti
     sent = encode(hidden, codec)
     assert sum(tensor.nbytes for tensor in sent.values()) <= max_fraction * hidden.nbytes
     torch.testing.assert_close(decode(sent, "cpu"), hidden, atol=0.02, rtol=0.004)
+
+
+def test_a_shortage_names_the_longest_examples_that_fit():
+    block = PartSize(10**6, 10**6, 10**6, saved_values=10**5)
+    size = ModelSize((block,) * 4, block, 100, 100, 16)
+    machines = [StageMachine("a", 3 * 10**8, 0, 1e9, 1e9)]
+    with pytest.raises(NotEnoughMemory, match="--max-length") as shortage:
+        plan_split(size, Training(800, 2000, 8), machines)
+    length = int(str(shortage.value).split()[-1])
+    plan_split(size, Training(800, length, 8), machines)
+    with pytest.raises(NotEnoughMemory):
+        plan_split(size, Training(800, length + 64, 8), machines)
+
+
+def test_freed_memory_is_released_while_a_large_process_computes(monkeypatch):
+    released = threading.Event()
+    monkeypatch.setattr(memory_limit, "release_freed_memory", released.set)
+    with memory_limit.releasing_above(10**15):
+        assert not released.wait(0.05)
+    with memory_limit.releasing_above(1):
+        assert released.wait(60)

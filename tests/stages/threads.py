@@ -9,9 +9,9 @@ from dataclasses import replace
 
 from coterie.launch import split_run
 from coterie.model_split import StageMachine
-from coterie.stages import training_learner, training_state
 from coterie.stages.pool import AgentPool, in_process_agent
-from coterie.stages.training_stage import TrainingStage
+from coterie.stages.training import learner, state
+from coterie.stages.training.stage import TrainingStage
 from coterie.stages.weights import WeightsService
 from coterie.stages.worker import StageContext
 
@@ -55,6 +55,6 @@ class Threads:
 def use_threads(monkeypatch):
     agents = Threads()
     monkeypatch.setattr(split_run, "open_pool", agents.open_pool)
-    monkeypatch.setattr(training_state, "MESSAGE_VALUES", 3000)  # slices the embeddings
-    monkeypatch.setattr(training_learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
+    monkeypatch.setattr(state, "MESSAGE_VALUES", 3000)  # slices the embeddings
+    monkeypatch.setattr(learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
     return agents

@@ -529,6 +529,46 @@ _PIPELINES = _group(
     ),
 )
 
+_SPLITS = _group(
+    "split",
+    "Split models",
+    lambda job: False,
+    Restriction("strategy", "`strategy`", "Their replicas sum their gradients in every step."),
+    Restriction(
+        "deterministic",
+        "`deterministic`",
+        "Their micro-batches depend on measured speeds, which changes the rounding.",
+    ),
+    Restriction(
+        "engine",
+        "the Ray engine",
+        "Their agents are local processes or machines that join.",
+        "Start the run with `coterie up`.",
+    ),
+    Restriction("baselines", "`baselines`", "A baseline needs the whole model on each agent."),
+    Restriction(
+        "drill",
+        "`drill`",
+        "They do not inject failures.",
+        "Remove it, and kill an agent's process instead.",
+    ),
+    Restriction(
+        "agents.spares",
+        "`agents.spares`",
+        "Any agent that the plan does not need already stands by.",
+        "Raise `agents.local` instead.",
+    ),
+    Restriction(
+        "agents.use_all",
+        "`agents.use_all`",
+        "The number of stages determines how many agents take part.",
+        "Set `task.stages` instead.",
+    ),
+    Restriction(
+        "agents.key_minutes", "`agents.key_minutes`", "Their key is valid until the run ends."
+    ),
+)
+
 _CLUSTERS = _group(
     "ray",
     "Jobs on a Ray cluster",
@@ -572,7 +612,7 @@ _NAMED_BLOCKS = _group(
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
-        *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
+        *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL, *_SPLITS),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),

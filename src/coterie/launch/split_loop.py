@@ -25,10 +25,10 @@ from coterie.runs.limits import INTERRUPTED, Limits, RecentLoss, RecentSpeed
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.run_folder import ResumePoint
 from coterie.stages.pool import AgentPool
-from coterie.stages.training_learner import SplitLearner, Step
-from coterie.stages.training_placement import Placement
-from coterie.stages.training_schedule import HyperparameterSchedule
-from coterie.stages.training_task import SplitTask, optimizer_factory
+from coterie.stages.training.learner import SplitLearner, Step
+from coterie.stages.training.placement import Placement
+from coterie.stages.training.schedule import HyperparameterSchedule
+from coterie.stages.training.task import SplitTask, optimizer_factory
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
 from coterie.training.optimizer_state import learning_rate_of

@@ -20,7 +20,7 @@ from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
 from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, StageFailed
-from coterie.stages.training_task import split_task_type
+from coterie.stages.training.task import split_task_type
 from coterie.tracebacks import traceback_of
 
 

@@ -22,7 +22,7 @@ from coterie.transport.control.keys import JoinKey
 SERVICES = {
     "agent": "coterie.stages.measure:AgentService",
     "weights": "coterie.stages.weights:WeightsService",
-    "train": "coterie.stages.training_stage:TrainingStage",
+    "train": "coterie.stages.training.stage:TrainingStage",
     "generate": "coterie.serving.stages.generation_stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
 }

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from coterie.stages.training_calls import RemoteStage, run_all
+from coterie.stages.training.calls import RemoteStage, run_all
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.sharded_state import ShardedState
 

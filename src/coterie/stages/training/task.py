@@ -20,8 +20,8 @@ from coterie.types import Layout
 
 # They are imported on first use, because they need optional libraries.
 TASK_TYPES = {
-    "language_model": "coterie.stages.training_language_model:SplitLanguageModel",
-    "supervised": "coterie.stages.training_own_model:SplitOwnModel",
+    "language_model": "coterie.stages.training.language_model:SplitLanguageModel",
+    "supervised": "coterie.stages.training.own_model:SplitOwnModel",
 }
 
 

@@ -19,9 +19,9 @@ from coterie.errors import Aborted
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.model_split import Shard
 from coterie.shards.own_model import OwnShard
-from coterie.stages.training_codecs import decode, encode, gradient_codec
-from coterie.stages.training_state import GRADIENT, WEIGHT, packed, unpacked
-from coterie.stages.training_task import TrainedShard, optimizer_factory, split_task_type
+from coterie.stages.training.codecs import decode, encode, gradient_codec
+from coterie.stages.training.state import GRADIENT, WEIGHT, packed, unpacked
+from coterie.stages.training.task import TrainedShard, optimizer_factory, split_task_type
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer

@@ -17,7 +17,7 @@ from coterie.shards.own_model import ModelOnDisk, OwnShard
 from coterie.shards.own_model_check import CheckedModel, check_own_model
 from coterie.shards.passes import private_random_state
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training_task import Evaluator, StageBatch
+from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.tasks.kinds import from_spec_on
 from coterie.tasks.references import instantiate
 from coterie.tasks.supervised import Supervised

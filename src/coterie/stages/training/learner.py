@@ -19,13 +19,13 @@ from typing import Any
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.runs import events
 from coterie.shards.passes import private_random_state
-from coterie.stages.training_calls import Result, run_all
-from coterie.stages.training_codecs import EXACT
-from coterie.stages.training_compression import choose_codec
-from coterie.stages.training_placement import Placement
-from coterie.stages.training_state import save_stage
-from coterie.stages.training_step import Pipelines
-from coterie.stages.training_task import SplitTask
+from coterie.stages.training.calls import Result, run_all
+from coterie.stages.training.codecs import EXACT
+from coterie.stages.training.compression import choose_codec
+from coterie.stages.training.placement import Placement
+from coterie.stages.training.state import save_stage
+from coterie.stages.training.step import Pipelines
+from coterie.stages.training.task import SplitTask
 from coterie.tasks.language_model.seeds import named_seed
 from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState

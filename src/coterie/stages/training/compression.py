@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coterie.stages.training_codecs import EXACT, LOSSY_CODECS
-from coterie.stages.training_step import Pipelines
-from coterie.stages.training_task import StageBatch
+from coterie.stages.training.codecs import EXACT, LOSSY_CODECS
+from coterie.stages.training.step import Pipelines
+from coterie.stages.training.task import StageBatch
 
 MAX_LOSS_CHANGE = 0.002  # relative
 MAX_TRIAL_BATCHES = 16

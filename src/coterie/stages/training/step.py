@@ -17,10 +17,10 @@ from typing import Any
 from torch import Tensor
 
 from coterie.model_split import max_in_flight
-from coterie.stages.training_calls import RemoteStage, run_all
-from coterie.stages.training_codecs import EXACT
-from coterie.stages.training_state import packed, sum_gradients
-from coterie.stages.training_task import StageBatch
+from coterie.stages.training.calls import RemoteStage, run_all
+from coterie.stages.training.codecs import EXACT
+from coterie.stages.training.state import packed, sum_gradients
+from coterie.stages.training.task import StageBatch
 from coterie.stages.wire import Message
 
 # Lower priorities run first. Embeddings are cheap, and the first stage waits for them.

@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, UserCodeError, quoted
-from coterie.stages.training_task import optimizer_factory
+from coterie.stages.training.task import optimizer_factory
 from coterie.tasks.references import instantiate
 from coterie.training.optimizer_state import check_optimizer_kind, step_after_epoch
 from coterie.training.shard_optimizer import hyperparameters, set_hyperparameters, whole_optimizer

@@ -13,11 +13,11 @@ from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.runs import events
 from coterie.stages.pool import AgentPool, RemoteAgent
-from coterie.stages.training_calls import RemoteStage, run_all
-from coterie.stages.training_report import SplitReport
-from coterie.stages.training_state import restore_stage
-from coterie.stages.training_step import Pipelines
-from coterie.stages.training_task import SplitTask
+from coterie.stages.training.calls import RemoteStage, run_all
+from coterie.stages.training.report import SplitReport
+from coterie.stages.training.state import restore_stage
+from coterie.stages.training.step import Pipelines
+from coterie.stages.training.task import SplitTask
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 

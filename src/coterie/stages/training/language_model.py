@@ -24,7 +24,7 @@ from coterie.shards.size import model_size, trained_layout
 from coterie.shards.tiny_copy import can_pack
 from coterie.shards.weights import ModelSource, open_weights
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training_task import Evaluator, StageBatch
+from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.language_model.packing import count_labels, input_length, pack
 from coterie.tasks.language_model.task import LanguageModel

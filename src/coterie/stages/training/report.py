@@ -16,10 +16,10 @@ from coterie.runs.plan_text import split_strategy
 from coterie.runs.process_logs import COORDINATOR
 from coterie.runs.recorder import MemoryEvents
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training_calls import run_all
-from coterie.stages.training_state import MESSAGE_VALUES
-from coterie.stages.training_step import Pipelines
-from coterie.stages.training_task import SplitTask
+from coterie.stages.training.calls import run_all
+from coterie.stages.training.state import MESSAGE_VALUES
+from coterie.stages.training.step import Pipelines
+from coterie.stages.training.task import SplitTask
 from coterie.transport.data.calls import CallLost
 from coterie.types import BYTES_PER_VALUE
 

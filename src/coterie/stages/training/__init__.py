@@ -1,0 +1,1 @@
+"""Trains a model whose shards are on different agents."""
