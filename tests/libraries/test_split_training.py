@@ -234,7 +234,7 @@ def test_a_refused_job_leaves_no_folder(root, threads, task, keys, message):
     ("keys", "message"),
     [
         ({"strategy": "diloco(4)"}, refusal("split/strategy")),
-        ({"deterministic": True}, refusal("split/deterministic")),
+        ({"deterministic": True, "strategy": "all-reduce"}, refusal("split/deterministic")),
         ({"engine": {"kind": "ray"}}, refusal("split/engine")),
         ({"agents": 2, "baselines": ["solo"]}, refusal("split/baselines")),
         ({"agents": 2, "drill": {"kill": "agent-0"}}, refusal("split/drill")),

@@ -45,8 +45,8 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
 
 def _unsupported_keys(job: Job) -> list[str]:
     settings = {
-        "split/strategy": job.strategy != "auto",
         "split/deterministic": job.deterministic,
+        "split/strategy": job.strategy != "auto",
         "split/engine": job.engine.kind != "local",
         "split/baselines": job.baselines,
         "split/drill": job.drill,

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from coterie.machine.memory_limit import release_freed_memory
 from coterie.stages.training.calls import RemoteStage, run_all
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.sharded_state import ShardedState
@@ -58,6 +59,7 @@ async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState)
                 state.add_weight(shard_number, name, whole)
             else:
                 state.add_optimizer_value(name, key, whole)
+        release_freed_memory()  # Each thread of the pool would otherwise keep what it has freed.
 
     for slices in _messages(e for e in described.values["entries"] if e[1] != GRADIENT):
         response = await stage.call("read", {"slices": slices})
