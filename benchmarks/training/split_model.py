@@ -56,6 +56,7 @@ from benchmarks.training.split_model_runs import (
     enforced_testbed,
 )
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained import load_tokenizer
 from coterie.serving.hub import download
 from coterie.shards.weights import ModelSource, open_weights, trained_tensors
 from coterie.shards.weights_files import TensorFiles
@@ -89,15 +90,18 @@ def make_job(folder: Path, size: str | None, has_lora: bool, num_tokens: int) ->
     """Write the data, and return a job for a size of SmolLM2 or for a small random model."""
     records = map(json.loads, data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines())
     texts = [f"Question: {each['question']}\nAnswer: {each['answer']}" for each in records]
-    texts = [text for text in texts if len(text.split()) > num_tokens]
+    if size is None:
+        model = str(write_small_model(folder / "model", texts[:NUM_TRAIN]))
+    else:
+        download(model := f"HuggingFaceTB/SmolLM2-{size}-Instruct")
+    # Rates assume equal examples, and the task would cut a longer text into unequal pieces.
+    tokenizer = load_tokenizer(model)
+    texts = [tokenizer.decode(tokenizer.encode(t)[:num_tokens]) for t in texts[: 2 * NUM_TRAIN]]
+    texts = [text for text in texts if len(tokenizer.encode(text)) == num_tokens]
     files = {"train": texts[NUM_VALIDATION:][:NUM_TRAIN], "validation": texts[:NUM_VALIDATION]}
     task: dict[str, Any] = {key: str(folder / f"{key}.jsonl") for key in files}
     for key, part in files.items():
         Path(task[key]).write_text("".join(f"{json.dumps({'text': text})}\n" for text in part))
-    if size is None:
-        model = str(write_small_model(folder / "model", files["train"]))
-    else:
-        download(model := f"HuggingFaceTB/SmolLM2-{size}-Instruct")
     task |= {"kind": "language_model", "model": model, "lora": 8 if has_lora else None}
     return {
         "task": {**task, "max_length": num_tokens + 1, "precision": "float32"},
