@@ -56,6 +56,7 @@ from benchmarks.training.split_model_runs import (
     enforced_testbed,
 )
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained import load_tokenizer
 from coterie.serving.hub import download
 from coterie.shards.weights import ModelSource, open_weights, trained_tensors
 from coterie.shards.weights_files import TensorFiles
@@ -65,7 +66,7 @@ AGENTS = (*CORES,)
 NUM_TRAIN, NUM_VALIDATION = 512, 4
 BATCH, SPEED_BATCH = 4, 12
 ALONE_BATCHES, FSDP_BATCHES = (12, 6, 3), (7, 4, 1)
-KILL_STEPS = 20
+KILL_STEPS = 8
 ROUNDING = 1e-3  # of the weights' change; a lost or repeated step gives about 1 / KILL_STEPS
 
 
@@ -79,7 +80,7 @@ def write_small_model(folder: Path, texts: Sequence[str]) -> Path:
     fast = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>")
     fast.save_pretrained(folder)
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_attention_heads": 4}
-    config = transformers.LlamaConfig(vocab_size=300, num_hidden_layers=6, **sizes)
+    config = transformers.LlamaConfig(vocab_size=300, num_hidden_layers=4, **sizes)
     torch.manual_seed(0)
     transformers.LlamaForCausalLM(config).save_pretrained(folder)
     return folder
@@ -89,15 +90,18 @@ def make_job(folder: Path, size: str | None, has_lora: bool, num_tokens: int) ->
     """Write the data, and return a job for a size of SmolLM2 or for a small random model."""
     records = map(json.loads, data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines())
     texts = [f"Question: {each['question']}\nAnswer: {each['answer']}" for each in records]
-    texts = [text for text in texts if len(text.split()) > num_tokens]
+    if size is None:
+        model = str(write_small_model(folder / "model", texts[:NUM_TRAIN]))
+    else:
+        download(model := f"HuggingFaceTB/SmolLM2-{size}-Instruct")
+    # Rates assume equal examples, and the task would cut a longer text into unequal pieces.
+    tokenizer = load_tokenizer(model)
+    texts = [tokenizer.decode(tokenizer.encode(t)[:num_tokens]) for t in texts[: 2 * NUM_TRAIN]]
+    texts = [text for text in texts if len(tokenizer.encode(text)) == num_tokens]
     files = {"train": texts[NUM_VALIDATION:][:NUM_TRAIN], "validation": texts[:NUM_VALIDATION]}
     task: dict[str, Any] = {key: str(folder / f"{key}.jsonl") for key in files}
     for key, part in files.items():
         Path(task[key]).write_text("".join(f"{json.dumps({'text': text})}\n" for text in part))
-    if size is None:
-        model = str(write_small_model(folder / "model", files["train"]))
-    else:
-        download(model := f"HuggingFaceTB/SmolLM2-{size}-Instruct")
     task |= {"kind": "language_model", "model": model, "lora": 8 if has_lora else None}
     return {
         "task": {**task, "max_length": num_tokens + 1, "precision": "float32"},
@@ -297,7 +301,8 @@ def measure_kills(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
             progress(str(failure))
         else:
             if not select(events, kind="agent", state="lost"):
-                continue  # The run ended before the kill.
+                duration_s *= 0.8  # The run ended before the kill.
+                continue
             row |= compare_weights(folder / trial["name"], folder / "calm", start)
             row |= {"continued": True, "equal": row["relative difference"] < ROUNDING}
             row["pause s"] = last(events, "summary").get("pause_s", 0.0)
