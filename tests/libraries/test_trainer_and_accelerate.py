@@ -29,8 +29,10 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
     assert "global batch size of 10 (2 accumulated batches of 5)" in str(runs.events())
 
 
-def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs):
-    runs.compare(ACCELERATE, {"kills": [4]})
+@pytest.mark.parametrize("own_loss", [False, pytest.param(True, marks=long)])
+def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
+    runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})
+    assert ("a second time" in str(runs.events())) == own_loss
 
 
 @long

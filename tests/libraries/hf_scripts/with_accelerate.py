@@ -43,7 +43,8 @@ for _ in range(OPTIONS.get("epochs", 2)):
     model.train()
     for number, batch in enumerate(loader, 1):
         with accelerator.accumulate(model):
-            accelerator.backward(model(**batch).loss)
+            loss = model(**batch).loss
+            accelerator.backward(loss + 1 if OPTIONS.get("own_loss") else loss)
             if number % every:
                 continue
             if accelerator.sync_gradients and accelerator.scaler is None:

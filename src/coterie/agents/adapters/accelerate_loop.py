@@ -20,9 +20,11 @@ from coterie.agents.adapters.accelerate_training import (
     AcceleratorUse,
     unwrap_optimizer,
 )
+from coterie.agents.adapters.model_loss import ModelLoss
 from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.proxies import gradient_versions
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.errors import JobError
 from coterie.tasks.samples import to_device
@@ -115,7 +117,10 @@ class AccelerateLoop(AcceleratedTraining):
         self._trains_in_train_mode = any(model.training for model in self._use.models)
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
+        self._model_loss.check(loss)
         super().backward(loss, run)
+        self._run_backward = run
+        self._versions = gradient_versions(self.steps.loop.model.parameters())
 
     def step(self) -> None:
         if not self.steps.is_open:
@@ -125,12 +130,27 @@ class AccelerateLoop(AcceleratedTraining):
         if self._num_due:
             raise JobError(EARLY_STEP_ERROR)
         groups, self._groups = self._groups, []
-        if not self.submit():
+        if self._model_loss.is_usable:  # unless the script edits gradients
+            versions = gradient_versions(self.steps.loop.model.parameters())
+            self._model_loss.is_usable = self._is_trained and versions == self._versions
+        while not (is_taken := self.submit()) and self._model_loss.is_usable:
+            self._compute_again(groups)
+        if not is_taken:
             self.me.warn(REPEAT_WARNING)
             self._repeated = groups + self._repeated
             schedules = copy.deepcopy([each.state_dict() for each in self.steps.stateful])
             self._before_repeat = self.steps.rates(), schedules
             self.accelerator.sync_gradients = False
+
+    def _compute_again(self, groups: list[list[Items]]) -> None:
+        """Compute an interrupted step without the script, whose counters then stay right."""
+        with self.steps.loop.keeping_clips():
+            self.steps.begin_step()
+        for group in groups:
+            for part in self.steps.divide(group):
+                if part.own:
+                    loss = self._model_loss.compute(to_device(part.data, self.accelerator.device))
+                    self.steps.backward(part, loss, self._run_backward)
 
     def _begin_epoch(self, num_skipped: int) -> None:
         if self.has_begun:
@@ -150,6 +170,7 @@ class AccelerateLoop(AcceleratedTraining):
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
+        self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
 
     def _next_group(self) -> list[Items]:
@@ -180,7 +201,12 @@ class AccelerateLoop(AcceleratedTraining):
                 data = self.steps.part(part.batch, part.batch[:1]).data
                 if self.steps.has_batch_norm:
                     self._saved_buffers = [(b, b.clone()) for b in self.steps.loop.model.buffers()]
-            yield copy.copy(data) if device is None else to_device(copy.copy(data), device)
+            data = copy.copy(data) if device is None else to_device(copy.copy(data), device)
+            self._model_loss.watch(data)
+            try:
+                yield data
+            finally:
+                self._model_loss.stop()
             if not self._is_trained and not self.me.should_stop:
                 raise JobError(UNTRAINED_ERROR)
 

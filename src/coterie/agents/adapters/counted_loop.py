@@ -7,7 +7,8 @@ worker's requests into a step number and a share of that step, and ignores the l
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -100,6 +101,13 @@ class CountedLoop(ScriptLoop):
         self._end_script_if_stopped()
         self._clips, self.gradient_norm = [], None
         self.num_batches += 1
+
+    @contextmanager
+    def keeping_clips(self) -> Iterator[None]:
+        """Carry the clipping that the script has requested over to the repetition of its step."""
+        clips = self._clips
+        yield
+        self._clips = clips
 
     def submit(self, loss: float, weight: float | None) -> None:
         """Respond with the gradient in the model, and wait until the agents have stepped."""
