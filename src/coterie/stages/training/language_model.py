@@ -43,7 +43,7 @@ class SplitLanguageModel:
         self.work = _work(self.data.examples.train, job.batch, spec)
         self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
         self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
-        self.allows_compression = spec.precision != "float32"
+        self.allows_compression = spec.precision != "float32" and not job.exact
         self.warnings: Sequence[str] = self.data.examples.notes
         if spec.precision == "bfloat16" and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
