@@ -204,3 +204,12 @@ def test_a_loss_with_more_sums_than_are_searched_is_refused(monkeypatch):
     with pytest.raises(JobError, match="too many terms"):
         combined(many)
     torch.testing.assert_close(combined(many, reduction="sum")[0], gradient(many))
+
+
+def test_a_constant_that_first_looks_like_the_batch_size_is_reported_and_judged_again():
+    guesses, layer = [], torch.nn.Linear(3, 1)
+    summed = SummedLosses(sizes=SIZES, on_guess=guesses.append)
+    for num, expected in ((2, False), (7, True), (2, True)):
+        with summed.scaled(-0.5 * layer(torch.ones(num, 3)).sum(), num, 20 / num) as is_sum:
+            assert is_sum == expected
+    assert len(guesses) == 1

@@ -373,7 +373,7 @@ class GroupAgent(ScriptAgent):
         )
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
-        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn)
+        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn, self.report_inexact)
         follow_script(loop.seen_loss.note)
         wrap_backward(loop.backward)
         self._seeds.separate()

@@ -355,6 +355,9 @@ class _Judged:
 
     def revised(self, term: SummedTerm, num_samples: int) -> Verdict:
         """Return the verdict for a later batch. A sum whose scale follows the batch is a mean."""
+        is_constant = not term.divisors and term.factors == self.term.factors
+        if self.verdict == "unknown" and is_constant and num_samples != self.num_samples:
+            return "sum" if all(map(_is_round, term.factors)) else "unknown"
         if self.verdict != "sum":
             return self.verdict
         before, now = math.prod(self.term.factors), math.prod(term.factors)
@@ -372,7 +375,9 @@ class SummedLosses:
         reduction: Reduction = "auto",
         sizes: LoaderSizes | None = None,
         warn: Callable[[str], None] = lambda text: None,
+        on_guess: Callable[[str], None] | None = None,
     ) -> None:
+        self._on_guess = on_guess or warn
         self._reduction, self._sizes, self._warn = reduction, sizes or LoaderSizes(), warn
         # A term is judged once: later batches may have a size that makes a constant look like it.
         self._verdicts: dict[tuple[object, ...], _Judged] = {}
@@ -421,7 +426,7 @@ class SummedLosses:
         if is_needed and not terms.is_complete:
             if sums:
                 raise JobError(TOO_MANY_TERMS_ERROR)
-            self._warn(f"{TOO_MANY_TERMS_ERROR} Until then, it is treated as a mean.")
+            self._on_guess(f"{TOO_MANY_TERMS_ERROR} Until then, it is treated as a mean.")
         is_sum = bool(sums) and len(sums) == len(terms.sums) and not terms.has_means
         return {term.node for term in sums}, is_sum
 
@@ -435,7 +440,9 @@ class SummedLosses:
             return verdict == "sum"
         if verdict == "ambiguous":
             raise JobError(AMBIGUOUS_ERROR.format(divisor=self._sizes.batch_size))
-        if verdict != "mean":
-            self._warn(SUM_NOTICE if verdict == "sum" else UNKNOWN_WARNING)
+        if verdict == "sum":
+            self._warn(SUM_NOTICE)
+        elif verdict == "unknown":
+            self._on_guess(UNKNOWN_WARNING)
         self._verdicts[term.form] = _Judged(verdict, replace(term, node=None), num_samples)
         return verdict == "sum"
