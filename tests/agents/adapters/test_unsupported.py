@@ -68,3 +68,10 @@ for x in DataLoader(data[:8], 2, sampler=sampler):
     assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
     assert "may log to wandb (at train.py:6)" in str(orders.sent)
     assert "differs from that of torchrun" in str(orders.sent)
+
+
+def test_a_script_s_own_snapshot_is_refused_in_a_resumed_run(tmp_path):
+    text = """model.load_state_dict(model.state_dict())
+sampler = DistributedSampler(data); sampler.set_epoch(2)
+for x in DataLoader(data, 2, sampler=sampler): pass"""
+    assert "skipped twice" in run(tmp_path, PLAIN + DDP + text, Orders(), files={"state": b""})

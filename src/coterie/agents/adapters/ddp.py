@@ -125,6 +125,7 @@ def _patch_torch() -> None:
     _patch(DistributedDataParallel, "__init__", _wrap_model)
     _patch(DataLoader, "__iter__", _iterate)
     _patch(DistributedSampler, "set_epoch", _set_epoch)
+    _patch(nn.Module, "load_state_dict", _load_weights)
     _patch(Optimizer, "__init__", _create_optimizer)
     for module in ("torch.utils.tensorboard.writer", "tensorboardX.writer"):
         after_import(module, _patch_tensorboard)
@@ -266,6 +267,11 @@ def _wrap_model(
 def _create_optimizer(world: _World, original: Original, *args: Any, **options: Any) -> None:
     original(*args, **options)
     world.loop.optimizers.note(args[0])
+
+
+def _load_weights(world: _World, original: Original, *args: Any, **options: Any) -> Any:
+    world.loop.has_loaded_weights = True
+    return original(*args, **options)
 
 
 def _set_epoch(world: _World, original: Original, *args: Any, **options: Any) -> None:

@@ -40,6 +40,11 @@ UNEVEN_LOSS_PROBLEM = (
     "The loss is not a mean or a sum over samples, as with padding or class weights. It depends on "
     "how a batch is divided, so the result differs from that of torchrun."
 )
+RESUMED_TWICE_ERROR = (
+    "The run is resumed, and the script has loaded weights too, so epochs could be skipped twice. "
+    "Continue from the script's snapshot in a new run, or make the script start with "
+    "sampler.set_epoch(0)."
+)
 AHEAD_ERROR = (
     "The script starts at epoch {own}, but the run continues from epoch {run}. Resume either the "
     "run with --resume, or the script from its own checkpoint in a new run."
@@ -84,7 +89,7 @@ class DdpLoop:
         self.optimizers = ScriptOptimizers(self._check_step)
         self.metrics = RankMetrics(me, num_ranks)
         self.numbering = BatchNumbering()
-        self.sets_epoch = False
+        self.sets_epoch = self.has_loaded_weights = False
         self._shared: SharedLoader | None = None
         self._place = ""  # of the training loop
 
@@ -151,6 +156,8 @@ class DdpLoop:
     def _align_epochs(self, model: nn.Module, epoch: int) -> None:
         """Count the epochs that a restarted script skips because it has loaded its own snapshot."""
         me = self.me
+        if me.is_resumed and self.has_loaded_weights and (epoch or not self.sets_epoch):
+            raise JobError(RESUMED_TWICE_ERROR)
         checksum = math.fsum(float(p.detach().float().abs().sum()) for p in model.parameters())
         first_epoch, first_checksum = me.agree_on("ddp start", (epoch, checksum))
         if epoch != first_epoch:

@@ -6,6 +6,7 @@ counters advance and hooks such as `on_train_epoch_start` take effect.
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from torch import Tensor, nn
@@ -61,6 +62,9 @@ class FitProgress:
             self._model.load_state_dict(self._weights)
             self._trainer.limit_val_batches, self._weights = self._validation_limit, None
         for each, values in zip(self._stateful(), state["stateful"], strict=True):
+            # A resumed run logs to a new folder, where ModelCheckpoint would forget its best files.
+            if hasattr(each, "best_k_models") and os.path.isdir(values["dirpath"] or ""):
+                each.dirpath = values["dirpath"]
             if values:
                 each.load_state_dict(values)
         for owner, tensors in zip(self._owners[1:], state["tensors"], strict=True):

@@ -257,6 +257,11 @@ class GroupAgent(ScriptAgent):
         """This agent's worker, once training has begun."""
         return self._worker
 
+    @property
+    def is_resumed(self) -> bool:
+        """Whether this agent starts from a checkpoint of the run."""
+        return bool(self._context.files)
+
     def collect(self, key: str, value: T) -> list[T]:
         """Return the values that the agents pass for this key. A failure may lose some."""
         worker = self._worker
