@@ -25,7 +25,7 @@ from coterie.runs.event_log import follow
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.
 PRELOADED = [
-    *("benchmarks.training.split_model", "coterie.shards.check", "torch._dynamo"),
+    *("benchmarks.training.language_model", "coterie.shards.check", "torch._dynamo"),
     *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(

@@ -11,12 +11,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
-from itertools import dropwhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperCommand
 
 from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, showing_run
@@ -39,6 +37,7 @@ from coterie.cli.output import (
     parse_overrides,
     reject_option,
 )
+from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
 from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.event_text import Event, EventCallback
@@ -381,19 +380,6 @@ def run_plain_python(arguments: Sequence[str]) -> int:
     return subprocess.call(command)
 
 
-class UpCommand(TyperCommand):
-    """Leaves an `--epochs` that follows a script to that script, as earlier releases did."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        script_words = dropwhile(lambda word: not word.endswith(".py"), args)
-        ctx.meta[__name__] = any(word.partition("=")[0] == "--epochs" for word in script_words)
-        return super().parse_args(ctx, args)
-
-    def get_params(self, ctx: Any) -> list[Any]:
-        params = super().get_params(ctx)
-        return [each for each in params if each.name != "epochs" or not ctx.meta.get(__name__)]
-
-
 @dataclass(frozen=True)
 class OpenRunOptions(RestartOptions, ScriptOptions):
     wait: Annotated[
@@ -457,7 +443,7 @@ def up(
     """Start a run that other machines can join.
 
     The command prints the `coterie join` line for the other machines, and waits up to a day for the
-    first of them. More can join at any time. `--epochs` after a script is passed to the script.
+    first of them. More can join at any time. Put Coterie's options before a script.
 
         coterie up job.yaml
         coterie up train.py --epochs 10
