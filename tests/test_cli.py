@@ -119,7 +119,10 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 MODEL = ("--step", "--model", "--device", "--use")
 DATA = ("--label", "--ignore", "--objective", "--model")
-LEARN = ("--epochs", "--agents", "--speeds", "--strategy", "--name", "--seed", "--dashboard")
+LEARN = (
+    *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
+    *("--dashboard", "--memory"),
+)
 
 
 def test_commands_and_their_options_are_frozen() -> None:
@@ -139,7 +142,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "finetune": [
             *("model", "data", *LEARN, "--steps", "--lora", "--full", "--batch", "--lr"),
-            *("--max-length", "--validation", "--trust-remote-code", "--dry-run", "--set"),
+            *("--max-length", "--validation", "--stages", "--bits"),
+            *("--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),
         ],
         "schema": ["file", "--json"],
@@ -180,6 +184,8 @@ def test_commands_and_their_options_are_frozen() -> None:
             "paths",
             "--cluster",
             "--set",
+            *("--model", "--agents", "--memory", "--stages", "--bits", "--full", "--batch"),
+            "--tokens",
             "--measure",
             "--serve",
             "--budget",
@@ -189,7 +195,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "deploy": [],
         "place": ["cluster", "--json"],
         "run": [
-            *("words", *LEARN, "--resume", "--resume-from", "--alone"),
+            *("words", *LEARN, "--ranks", "--resume", "--resume-from", "--alone"),
             *("--set", "--engine", "--runs", "--json"),
         ],
         "simulate": [
@@ -198,7 +204,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "join": [
             *("endpoint", "--key", "--name", "--root", "--threads", "--allow", "--data", "--yes"),
-            *("--wait", "--edge", "--runs", "--accept-code"),
+            *("--wait", "--edge", "--runs", "--accept-code", "--memory"),
         ],
         "federate": [
             *("path", "--keys", "--continue"),
@@ -206,7 +212,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--json", "--plain"),
         ],
         "up": [
-            *("path", "args", "--set", *LEARN, "--keys", "--continue"),
+            *("path", "args", "--set", *LEARN, "--ranks", "--keys", "--continue"),
             *("--wait", "--listen", "--ship", "--key-minutes"),
             *("--resume", "--resume-from", "--runs", "--json"),
         ],
