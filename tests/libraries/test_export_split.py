@@ -14,8 +14,13 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.config.job import load_job
+from coterie.launch.split_choice import is_split
+from coterie.model_split import Shard
 from coterie.runs import checkpoint
 from coterie.serving import export_split, language_run
+from coterie.shards.causal_lm import ShardOptions, build_shard
+from coterie.shards.weights import ModelSource, open_weights
 from coterie.tasks.language_model.model import adapter_weights, load_base, with_adapter
 from coterie.training.sharded_state import ShardedState
 from tests.libraries.test_export_adapter import export
@@ -28,10 +33,10 @@ RUN = Path("runs/split")
 load = transformers.AutoModelForCausalLM.from_pretrained
 
 
-def write_run(architecture: str, lora: Any) -> torch.Tensor:
+def write_run(architecture: str, lora: Any, bits: int | None = None) -> torch.Tensor:
     """Write a run with randomly changed weights in three shards, and return its logits."""
     tiny(architecture).bfloat16().save_pretrained("base")
-    task = spec(lora=lora)
+    task = spec(lora=lora, bits=bits)
     model = with_adapter(load_base(task, "."), task.lora) if lora else load_base(task, ".")
     RUN.mkdir(parents=True)
     job = {"name": "split", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}
@@ -62,6 +67,32 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
         base = peft.PeftConfig.from_pretrained("adapter").base_model_name_or_path
         adapted = peft.PeftModel.from_pretrained(load(base, dtype=torch.float32), "adapter")
         torch.testing.assert_close(adapted(TOKENS).logits, expected)
+
+
+@pytest.mark.parametrize(("architecture", "bits"), [("llama", 4), ("gpt2", 8), ("qwen3_moe", 4)])
+def test_a_quantised_run_keeps_the_base_that_it_was_trained_on(architecture, bits):
+    pytest.importorskip("bitsandbytes")
+    write_run(architecture, 2, bits)
+    loaded, task = coterie.load(RUN), spec(lora=2)
+    source, whole = ModelSource.of(task, "."), Shard(0, loaded.config.num_hidden_layers, True)
+    shard = build_shard(source, whole, open_weights(source), ShardOptions(bits, task.lora))
+    for name, weight in shard.trained_parameters().items():
+        weight.data.copy_(loaded.get_parameter(name))
+    positions = torch.arange(TOKENS.shape[1])
+    expected = shard.logits(shard.run_blocks(shard.embed(TOKENS[0], positions), positions))
+    assert export("split", "--out", "whole", "--merge").exit_code == 0
+    for model in (loaded, load("whole")):
+        torch.testing.assert_close(model(TOKENS[:1]).logits, expected, rtol=0, atol=1e-4)
+    export_split.say_once.cache_clear()
+    assert f"in {bits} bits" in export("split", "--out", "adapter").output
+
+
+def test_only_a_whole_model_needs_a_sample_for_each_agent():
+    write_run("llama", 2)
+    assert is_split(load_job(RUN / "job.yaml", ["agents=2", "task.stages=2"]))
+    job = load_job(RUN / "job.yaml", ["agents=2"]).model_copy(update={"root": str(Path.cwd())})
+    with pytest.raises(coterie.CoterieError, match="too small for 2 agents"):
+        is_split(job)
 
 
 def test_evaluation_gives_the_loss_of_the_exported_model():

@@ -67,6 +67,23 @@ def test_a_split_that_is_resumed_trains_like_one_device(task, blocks, tmp_path, 
     assert_same(resumed, train(tmp_path, task))
 
 
+def test_a_batch_can_be_smaller_than_the_number_of_agents(tmp_path, monkeypatch):
+    use_threads(monkeypatch)
+    keys = {"batch": 1, "until": {"steps": 3}}
+    split = train(tmp_path, {**POINTS, "blocks": ".", "stages": 2}, agents=4, **keys)
+    assert_same(split, train(tmp_path, POINTS, **keys))
+
+
+def test_the_printed_code_loads_tied_weights(tmp_path, monkeypatch):
+    use_threads(monkeypatch)
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    result = train(tmp_path, {**TAGGER, "blocks": "encoder.layers"}, until={"steps": 1})
+    names = {}
+    exec("\n".join(result.summary["load_code"]), names)
+    expected = coterie.load(result.folder).state_dict()
+    torch.testing.assert_close(names["model"].state_dict(), expected)
+
+
 def test_dropout_and_augmentation_are_repeated_after_a_failure(tmp_path, monkeypatch):
     threads = use_threads(monkeypatch)
     model = {"call": "own_models:Tagger", "with": {"dropout": 0.2}}

@@ -31,6 +31,7 @@ from coterie.config.fields import (
     with_short_form,
 )
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
@@ -400,12 +401,23 @@ class Job(JobSection):
         if isinstance(self.task, MultiSpec):
             check_task_owners(self.task.place, self.task.priority, tuple(self.task.tasks))
             check_agents(self.task.place, self.agents.names)
+        if not (self.can_be_split and self.engine.kind == "local"):
+            self.check_batch_per_agent()
+        return self
+
+    @property
+    def can_be_split(self) -> bool:
+        """Whether the task's model can be trained in stages, which all see the whole batch."""
+        has_blocks = isinstance(self.task, TaskSpec) and bool(self.task.blocks)
+        return has_blocks or isinstance(self.task, LanguageModelSpec)
+
+    def check_batch_per_agent(self) -> None:
+        """Raise JobError unless the batch has a sample for each agent that holds a whole model."""
         if self.agents.num_requested is not None and self.batch < self.agents.num_requested:
             raise JobError(
                 f"The batch size {self.batch} is too small for {self.agents.num_requested} "
                 "agents, which need at least one sample each. Raise `batch`, or use fewer agents."
             )
-        return self
 
 
 def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:

@@ -51,7 +51,8 @@ class RunResult:
 
         Returns:
             A state dict on the CPU, for `model.load_state_dict`. For the best weights, or for those
-                of a separate task, use `coterie.load`.
+                of a separate task, use `coterie.load`. Also use it for a split model, whose tied
+                weights appear here under only one of their names.
 
         Raises:
             CheckpointError: If the run has no checkpoint, or the newest one is damaged.

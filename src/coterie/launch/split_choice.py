@@ -20,22 +20,27 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
     """Return whether a job's agents hold shards, because it asks for that or lacks the memory.
 
     Raises:
-        JobError: If the job needs shards, but has a key that they do not support.
+        JobError: If the job needs shards, but has a key that they do not support, or if it
+            needs none and its batch is too small for its agents.
     """
-    spec = job.task
-    if not (isinstance(spec, LanguageModelSpec) or (isinstance(spec, TaskSpec) and spec.blocks)):
+    if not job.can_be_split:
         if checkpoint_folder is not None and checkpoint.is_sharded(checkpoint_folder):
             raise JobError(
                 "This checkpoint belongs to a split model. Keep `task.blocks` to resume it, which "
                 "also works with one agent."
             )
         return False
+    spec = job.task
+    assert isinstance(spec, LanguageModelSpec | TaskSpec)
     problems = _unsupported_keys(job)
     has_shards = checkpoint_folder is not None and checkpoint.is_sharded(checkpoint_folder)
     if isinstance(spec, LanguageModelSpec) and not (spec.stages or spec.bits or has_shards):
         if job.agents.memory is None:
-            return not problems and _exceeds_free_memory(job, spec)
-        if _fits_whole(job):
+            needs_shards = not problems and _exceeds_free_memory(job, spec)
+        else:
+            needs_shards = not _fits_whole(job)
+        if not needs_shards:
+            job.check_batch_per_agent()
             return False
     if problems:
         raise JobError(unsupported(problems[0]))

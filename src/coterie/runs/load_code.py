@@ -56,6 +56,12 @@ def load_code(job: Job, weights: Path) -> list[str]:
     if isinstance(spec, ImagesSpec | LanguageModelSpec | TableSpec):
         return ["import coterie", f"model = coterie.load({_load_arguments(weights, task)})"]
     module, call = _model_call(job, spec)
+    if job.can_be_split:  # Its weights can be in several files, and tied ones are stored once.
+        return [
+            f"import {', '.join([*module, 'coterie'])}",
+            f"model = {call}",
+            f"model = coterie.load({_load_arguments(weights, task)}, model=model)",
+        ]
     return [
         f"import {', '.join([*module, 'safetensors.torch'])}",
         f"model = {call}",

@@ -30,6 +30,8 @@ from coterie.serving.export_folder import (
 from coterie.serving.language_run import check_trained, load_run_tokenizer, spec_and_root
 from coterie.serving.load import say_once
 from coterie.serving.source import Source
+from coterie.shards.frozen import rounded
+from coterie.shards.loading import quantized_bits
 from coterie.shards.skeleton import empty_model, placeholder, replace_tensors
 from coterie.shards.stored_layout import StoredGroup, stored_groups
 from coterie.shards.weights import ModelSource, open_weights
@@ -60,6 +62,7 @@ def export_split(
     trained, source = TensorFiles.open(stored.paths), ModelSource.of(spec, root)
     base = empty_model(source)
     replace_tensors(base, lambda tensor: placeholder(tensor, torch.device("cpu")))
+    bits = quantized_bits(base, spec.bits)
     with fork_random_state():
         model = with_adapter(base, spec.lora, source.commit) if spec.lora else base
     check_trained(run, model, trained.index)
@@ -68,8 +71,15 @@ def export_split(
             model.get_parameter(name).copy_(trained.read(name))
         if is_adapter:
             model.save_pretrained(str(partial), save_embedding_layers=False)
+            if bits:
+                say_once(
+                    f"This adapter was trained on a base model in {spec.bits} bits, and gives "
+                    "other outputs on the original weights. Add --merge to export the model as "
+                    "it was trained."
+                )
         else:
-            _ModelWriter(base, open_weights(source), trained, _lora_layers(model)).write(partial)
+            writer = _ModelWriter(base, open_weights(source), trained, _lora_layers(model), bits)
+            writer.write(partial)
             _save_configs(base, source, load_run_tokenizer(run), partial)
         if tokenizer:
             huggingface.load_tokenizer(tokenizer, run.root).save_pretrained(partial)
@@ -104,7 +114,9 @@ class _ModelWriter:
         pretrained: TensorFiles,
         trained: TensorFiles,
         lora_layers: Mapping[Tensor, list[Any]],
+        bits: Mapping[Tensor, int],
     ) -> None:
+        self._bits = bits
         self._base, self._pretrained, self._lora_layers = base, pretrained, lora_layers
         self._state = state = base.state_dict(keep_vars=True)
         # Tensors are the keys, because tied ones have several names.
@@ -147,6 +159,10 @@ class _ModelWriter:
             if not tensor.dim():
                 yield name, place.read()
                 continue
+            if tensor in self._bits:  # Quantisation depends on how the whole matrix is sliced.
+                values = rounded(place.read(), self._bits[tensor])
+                yield name, values if update is None else values.add_(update)
+                continue
             for start in range(0, len(tensor), num_rows):
                 values = place.read(rows := slice(start, start + num_rows))
                 yield name, values if update is None else update[rows] + values
@@ -157,6 +173,8 @@ class _ModelWriter:
         for name in values:
             if (place := self._trained.get(self._state[name])) is not None:
                 values[name] = place.read()
+            if bits := self._bits.get(self._state[name]):
+                values[name] = rounded(values[name], bits)
             if (update := self._update(self._state[name])) is not None:
                 values[name] = update.add_(values[name])
         with TemporaryDirectory(dir=folder) as scratch:

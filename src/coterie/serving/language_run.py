@@ -13,6 +13,8 @@ from coterie.data.chat_template import PLAIN_TEMPLATE
 from coterie.errors import CheckpointError
 from coterie.machine.torch_device import fork_random_state
 from coterie.serving.source import Source
+from coterie.shards.frozen import rounded
+from coterie.shards.loading import quantized_bits
 from coterie.tasks.language_model.model import (
     adapter_weights,
     load_base,
@@ -27,6 +29,9 @@ def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Mo
     spec, root = spec_and_root(source)
     model: nn.Module = load_base(spec, root)
     if spec.lora is not None:
+        # The adapter has learned to correct the quantised weights, not the original ones.
+        for weight, bits in quantized_bits(model, spec.bits).items():
+            weight.data = rounded(weight.data, bits)
         with fork_random_state():
             model = with_adapter(model, spec.lora, locate_base(source)[1])
     check_trained(source, model, weights)

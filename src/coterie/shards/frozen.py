@@ -139,6 +139,12 @@ def freeze(values: Tensor, bits: int, dtype: torch.dtype, device: torch.device) 
     return _wrap(matrices, values.shape, torch.empty(0, dtype=dtype, device=device), None)
 
 
+def rounded(values: Tensor, bits: int) -> Tensor:
+    """Return the float32 values that a weight has after it was frozen in `bits`."""
+    weight = freeze(values, bits, torch.float32, values.device)
+    return weight.dense() if isinstance(weight, FrozenWeight) else weight.data
+
+
 def _wrap(matrices: Sequence[_Stored], shape: Any, like: Tensor, update: Any) -> FrozenWeight:
     # Code that bypasses the stored values gets NaN, and so cannot go unnoticed.
     nan = torch.full((), torch.nan, dtype=like.dtype, device=like.device)

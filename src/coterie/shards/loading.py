@@ -36,6 +36,15 @@ def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[St
     return sorted(groups, key=lambda group: -state[group.target].numel())
 
 
+def quantized_bits(model: Any, bits: int | None) -> dict[Tensor, int]:
+    """Return the bits of each parameter of a base model that shards store in 8 or 4 bits."""
+    if bits is None or bits >= MIN_END_BITS:
+        return {}
+    return {
+        each: bits for block in blocks_of(model) for each in block.parameters() if each.ndim > 1
+    }
+
+
 def load_shard(
     source: ModelSource, shard: Shard, weights: StoredTensors, options: ShardOptions
 ) -> tuple[Any, list[nn.Module]]:
