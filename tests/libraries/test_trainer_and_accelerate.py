@@ -33,6 +33,20 @@ def test_trainer_stops_early_and_loads_the_best_model_although_the_saving_agent_
 def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, own_loss: bool):
     runs.compare(ACCELERATE, {"kills": [4], "own_loss": own_loss})
     assert ("a second time" in str(runs.events())) == own_loss
+    assert "gathers or reduces" not in str(runs.events())
+
+
+@long
+def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metrics(runs: Runs):
+    runs.compare(ACCELERATE, {"plateau": True, "epochs": 3}, num_agents=2)
+    assert "ReduceLROnPlateau receives a different value" in str(runs.events())
+    assert "gathers or reduces at with_accelerate.py" in str(runs.events())
+
+
+@long
+def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Runs):
+    runs.together(ACCELERATE, {"decay_on_main": True}, num_agents=2)
+    assert "their weights would diverge" in str(runs.events())
 
 
 @long

@@ -22,6 +22,7 @@ def test_weights_metrics_and_early_stopping_equal_those_of_two_ranks(tmp_path, n
     equal_shares = ("--strategy", "all-reduce", "--set", "deterministic=true")
     screen = runs.run_shared(*EXACT, *equal_shares, num_agents=num_agents)
     assert "global batch size of 24" in screen
+    assert "may append to, rename or delete a file (at with_ddp.py:" in screen
     runs.assert_equal("weights", "epoch", "evaluated", "trained")
     assert torch.load(runs.shared / "result.pt")["epoch"] < 7
 

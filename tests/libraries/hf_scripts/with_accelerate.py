@@ -30,6 +30,7 @@ accelerator.init_trackers("test")
 model = common.make_model()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
+plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
 test = DataLoader(common.make_rows(9, seed=1), 4, collate_fn=common.collate)
 train = DataLoader(common.make_rows(21), 5, shuffle=True, collate_fn=common.collate)
 model, optimizer, test, scheduler = accelerator.prepare(model, optimizer, test, scheduler)
@@ -57,6 +58,11 @@ for _ in range(OPTIONS.get("epochs", 2)):
             common.after_step(step, accelerator.is_main_process)
             if step == 1:
                 accelerator.save_state(OUT / "checkpoint-1")
+    if OPTIONS.get("plateau"):  # with a metric that improves on the first agent only
+        accelerator.gather(loss.detach())
+        plateau.step(1 / step if is_main else 1.0)
+    if OPTIONS.get("decay_on_main") and is_main:
+        optimizer.param_groups[0]["lr"] /= 2
     model.eval()
     losses, loader = [], train
     for batch in test:

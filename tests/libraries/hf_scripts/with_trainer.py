@@ -47,6 +47,7 @@ trainer = Trainer(
     common.make_rows(9, seed=1),
     callbacks=callbacks,
 )
-trainer.train(resume_from_checkpoint=checkpoint)
+output = trainer.train(resume_from_checkpoint=checkpoint)
+assert output.training_loss == output.metrics["train_loss"]
 trainer.save_model()
 trainer.save_state()

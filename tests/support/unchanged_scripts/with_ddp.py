@@ -65,6 +65,8 @@ for epoch in range(start, 8):
     if rank == 0:
         results = {"epoch": epoch, "evaluated": evaluated, "trained": trained}
         torch.save({"weights": model.state_dict(), **results}, "result.pt")
+        with open("epochs.txt", "a") as file:
+            print(epoch, file=file)
         num_worse, best = num_worse + (evaluated[-1][0] > best), min(best, evaluated[-1][0])
         stop += num_worse >= options.get("patience", 9)
     dist.broadcast(stop, 0)

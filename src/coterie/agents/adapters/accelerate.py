@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -11,8 +12,9 @@ from types import ModuleType
 from typing import Any
 
 from torch import Tensor
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from coterie.agents.adapters.accelerate_loop import iterate
+from coterie.agents.adapters.accelerate_loop import AccelerateLoop, iterate
 from coterie.agents.adapters.accelerate_training import (
     ACCELERATE,
     NO_BATCH_ERROR,
@@ -21,11 +23,21 @@ from coterie.agents.adapters.accelerate_training import (
     unwrap_optimizer,
 )
 from coterie.agents.adapters.patching import AdaptedScript
+from coterie.agents.adapters.unsupported import script_place
 from coterie.errors import JobError
 
 Original = Callable[..., Any]
 STEP_FILE = "coterie_step.json"  # in a checkpoint, for a restarted script that loads a later one
 PLUGINS = {"fsdp": "FSDP", "deepspeed": "DeepSpeed", "megatron_lm": "Megatron-LM"}
+PARTIAL_METRIC_WARNING = (
+    "The training values that the script gathers or reduces at {place} cover only one agent's "
+    "samples. Divide totals by the number of gathered samples, not by the length of the dataset. "
+    "Evaluation metrics cover all samples."
+)
+PLATEAU_WARNING = (
+    "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
+    "agent's value, and the schedule may differ from that of one machine. Pass a validation metric."
+)
 
 
 def patch(accelerate: ModuleType) -> None:
@@ -37,6 +49,7 @@ def patch(accelerate: ModuleType) -> None:
         "prepare_data_loader": partial(_prepare, "loaders"),
         "backward": _backward,
         "clip_grad_norm_": _clip_grad_norm,
+        **dict.fromkeys(("gather", "gather_for_metrics", "reduce"), _gather),
         "check_trigger": _check_trigger,
         "register_for_checkpointing": _register,
         "save_state": _save_state,
@@ -51,6 +64,7 @@ def patch(accelerate: ModuleType) -> None:
     for name in ("is_main_process", "is_local_main_process"):
         ACCELERATE.patch(accelerate.PartialState, name, _is_main)
     ACCELERATE.patch(accelerate.optimizer.AcceleratedOptimizer, "step", _step)
+    ACCELERATE.patch(ReduceLROnPlateau, "step", _step_on_plateau)
     ACCELERATE.patch(accelerate.data_loader.DataLoaderShard, "__iter__", _iterate)
     ACCELERATE.patch(accelerate.data_loader.DataLoaderDispatcher, "__iter__", _iterate)
 
@@ -91,6 +105,8 @@ def _iterate(script: AdaptedScript, plain: Original, self: Any) -> Iterator[Any]
         return
     if use.steps is not None and self.generator is None:
         use.steps.batches.num_other_draws += 1
+    if isinstance(use.training, AccelerateLoop):
+        use.training.has_partial_batches = False
     yield from plain(self)
 
 
@@ -120,6 +136,26 @@ def _step(script: AdaptedScript, step: Original, self: Any, closure: Any = None)
         )
     if self.gradient_state.sync_gradients:
         use.training.step()
+
+
+def _step_on_plateau(
+    script: AdaptedScript, step: Original, self: Any, metrics: Any, *args: Any, **options: Any
+) -> None:
+    loop = script.state(AcceleratorUse).training
+    if isinstance(loop, AccelerateLoop) and loop.has_begun:
+        own = float(metrics)
+        metrics = loop.steps.agree("plateau", own)
+        if not math.isclose(own, metrics, rel_tol=1e-4):
+            script.me.warn(PLATEAU_WARNING)
+    step(self, metrics, *args, **options)
+
+
+def _gather(script: AdaptedScript, gather: Original, *args: Any, **options: Any) -> Any:
+    """Warn of partial values. An exchange in every batch would defeat local steps."""
+    loop = script.state(AcceleratorUse).training
+    if isinstance(loop, AccelerateLoop) and loop.has_partial_batches and not loop.is_evaluating:
+        script.me.warn(PARTIAL_METRIC_WARNING.format(place=script_place()))
+    return gather(*args, **options)
 
 
 def _check_trigger(script: AdaptedScript, check: Original, self: Any) -> Any:

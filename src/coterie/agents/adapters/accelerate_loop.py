@@ -89,6 +89,7 @@ class AccelerateLoop(AcceleratedTraining):
         self._before_repeat: tuple[Any, list[Any]] | None = None
         self._num_due = 0  # batches until the next optimizer step
         self._is_trained = self._trains_in_train_mode = False
+        self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
 
     @property
@@ -196,6 +197,7 @@ class AccelerateLoop(AcceleratedTraining):
         for number, part in enumerate(parts, 1):
             self.part, self._num_due, self._is_trained = part, len(parts) - number, False
             loader.end_of_dataloader = is_last_group and not self._num_due
+            self.has_partial_batches |= len(part.own) < len(part.batch) and self.steps.is_open
             data, self._saved_buffers = part.data, []
             if not part.own:
                 data = self.steps.part(part.batch, part.batch[:1]).data

@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from coterie.agents.adapters.ddp_batches import global_loader
+from coterie.agents.adapters.ddp_files import unrepeatable_lines
 from coterie.agents.adapters.ddp_loop import DdpLoop
 from coterie.agents.adapters.ddp_shards import manual_shard_lines
 from coterie.agents.adapters.import_hooks import after_import
@@ -49,6 +50,11 @@ TORCHMETRICS_WARNING = (
 TRACKER_WARNING = (
     "The script may log to {name} (at {place}). Every agent is rank 0, so each would create a run "
     "of its own. To get a single run, turn that off and use --set track=NAME."
+)
+FILES_WARNING = (
+    "The script may append to, rename or delete a file (at {places}). Every agent is rank 0, so "
+    "agents that share a folder would repeat lines or miss the file. Print such lines instead, and "
+    "pass the final path to torch.save, which writes atomically."
 )
 _TRACKERS = ("wandb", "mlflow", "trackio", "comet_ml", "neptune", "clearml", "aim")
 _OTHER_LOOPS = ("coterie", "accelerate", "trl", "lightning", "pytorch_lightning", "transformers")
@@ -99,9 +105,13 @@ def _check_sources(
     script: AdaptedScript, path: Path, num_ranks: int, calls: Sequence[Call]
 ) -> None:
     check_collectives(calls)
+    places = []
     for file, tree in read_modules(path).items():
         if num_ranks > 1 and (lines := manual_shard_lines(tree)):
             raise JobError(unsupported("script/manual-shards", f"at {file.name}:{lines[0]}"))
+        places += [f"{file.name}:{line}" for line in unrepeatable_lines(tree)]
+    if places:
+        script.me.warn(FILES_WARNING.format(places=", ".join(places[:3])))
     trackers = {call.name.partition(".")[0]: call.place for call in reversed(calls)}
     for name in sorted(trackers.keys() & _TRACKERS):
         script.me.warn(TRACKER_WARNING.format(name=name, place=trackers[name]))

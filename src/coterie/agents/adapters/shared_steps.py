@@ -8,6 +8,7 @@ state.
 from __future__ import annotations
 
 import copy
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -34,6 +35,11 @@ ORDER_ERROR = (
     "The training DataLoader draws other batches on this agent than on the first one. Give its "
     "sampler a fixed seed."
 )
+RATES_ERROR = (
+    "The learning rate is {own:g} on this agent and {first:g} on the first one, so their weights "
+    "would diverge. Change it on every agent, not only in the main process, and do not derive it "
+    "from training batches."
+)
 AHEAD_ERROR = (
     "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
     "either the run with --resume, or the script from its own checkpoint in a new run."
@@ -42,6 +48,12 @@ PLAIN_BACKWARD_ERROR = (
     "The script calls loss.backward(), so Coterie cannot weight the loss by this agent's samples. "
     "Call accelerator.backward(loss) instead."
 )
+
+
+def _require_equal_rates(rates: list[float], first_rates: list[float]) -> None:
+    for own, first in zip(rates, first_rates, strict=False):
+        if not math.isclose(own, first, rel_tol=1e-4, abs_tol=1e-12):
+            raise JobError(RATES_ERROR.format(own=own, first=first))
 
 
 class SharedSteps:
@@ -109,7 +121,7 @@ class SharedSteps:
 
     def divide(self, batches: list[Items]) -> list[Part]:
         """Add batches to the open step, and fetch this agent's part of each."""
-        self._check_order()
+        self._check_order_and_rates()
         self.gradient.add_batches(len(batches), self.loop.gradients)
         owned, upcoming = self._own(batches), self._own(self.batches.peek(self._accumulate))
         self.batches.expected = [own for own in (*owned, *upcoming) if own]
@@ -153,11 +165,15 @@ class SharedSteps:
         slices = (self.share or Share()).slices([*map(len, batches)])
         return [batch[where] for batch, where in zip(batches, slices, strict=True)]
 
-    def _check_order(self) -> None:
+    def _check_order_and_rates(self) -> None:
         if not self._is_order_checked:
             self._is_order_checked, checksum = True, self.batches.checksum()
-            if self.agree("order", checksum) != checksum:
+            rates = [float(group.get("lr") or 0) for group in self.loop.optimizer.param_groups]
+            first_checksum, first_rates = self.agree("order", (checksum, rates))
+            if first_checksum != checksum:
                 raise JobError(ORDER_ERROR)
+            if not self._me.is_resumed:  # the run's log may hold the rates of an earlier schedule
+                _require_equal_rates(rates, first_rates)
 
     @contextmanager
     def _checking_backward(self, loss: Tensor) -> Iterator[None]:

@@ -73,7 +73,10 @@ def _train(script: AdaptedScript, train: Original, self: Any, *args: Any, **opti
     _check_trainer(self)
     script.state(AcceleratorUse).training = loop = TrainerLoop(script.me, self)
     with loop.attached():
-        return train(self, *args, **options)
+        output = train(self, *args, **options)
+    if hasattr(output, "_replace") and "train_loss" in getattr(output, "metrics", ()):
+        return output._replace(training_loss=output.metrics["train_loss"])  # of all agents
+    return output
 
 
 def _check_trainer(trainer: Any) -> None:

@@ -72,7 +72,7 @@ PATH_ERRORS = (
 UNSHARED_STEPS_WARNING = (
     "The script left its loop between two synchronisations of local steps, so agents ended with "
     "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
-    "use --set until.steps=N, or choose --strategy all-reduce."
+    "use --set until.steps=N, or run with --exact."
 )
 ENDED_BEHIND_ERROR = (
     "The script ended while it passed over epochs that the run has already finished. Iterate over "
