@@ -5,7 +5,8 @@ import csv
 import pytest
 import torch
 
-from tests.agents.user_loop.test_script import Orders, run
+from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.refusals import refusal
 from tests.support.unchanged_runs import UnchangedRuns
 
 lightning = pytest.importorskip("lightning", reason="make test-libraries installs it")
@@ -89,13 +90,27 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
     [
         ("fit(strategy='fsdp')", "`Trainer(strategy=fsdp)` at train.py:4"),
         ("fit(strategy='deepspeed_stage_2')", "do not support FSDP, DeepSpeed"),
-        ("model.automatic_optimization = False; fit()", "manual optimization"),
-        ("fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())", "(BatchSizeFinder)"),
-        ("data = [data, data]; fit(strategy='ddp', devices=2)", "one `DataLoader`"),
+        ("model.automatic_optimization = False; fit()", refusal("lightning/manual")),
+        ("fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())", refusal("lightning/callback")),
+        ("data = [data, data]; fit(strategy='ddp', devices=2)", refusal("lightning/loader")),
+        ("fit(val_check_interval={'minutes': 1})", refusal("lightning/timed-validation")),
         ("L.__version__ = '3.0.0'; fit()", "trains with lightning 3.0.0"),
     ],
 )
 def test_unsupported_features_are_refused_before_training(tmp_path, monkeypatch, text, message):
+    orders = Orders()
+    assert message in run_fit(tmp_path, monkeypatch, text, orders)
+    assert type(orders.sent[-1]).__name__ == "JobRefused"
+
+
+def test_a_second_fit_is_refused(tmp_path, monkeypatch):
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    text = "for _ in range(2): fit(max_steps=1, enable_checkpointing=False)"
+    reason = run_fit(tmp_path, monkeypatch, text, orders)
+    assert refusal("lightning/second-fit") in f"{reason} {orders.sent}"
+
+
+def run_fit(tmp_path, monkeypatch, text, orders):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(lightning, "__version__", lightning.__version__)
     monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)
@@ -104,6 +119,4 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 model = BoringModel(); data = model.train_dataloader()
 def fit(**options): L.Trainer(logger=False, **options).fit(model, data)
 """
-    orders = Orders()
-    assert message in run(tmp_path, head + text, orders)
-    assert type(orders.sent[-1]).__name__ == "JobRefused"
+    return run(tmp_path, head + text, orders)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.libraries.forked_runs import Runs
+from tests.support.refusals import refusal
 
 pytest.importorskip("accelerate", reason="make test-libraries installs it")
 pytestmark = pytest.mark.processes
@@ -133,13 +134,22 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     ("script", "options", "flag", "message"),
     [
         (TRAINER, {"deepspeed": "zero.json"}, "--exact", "does not support `deepspeed`"),
-        pytest.param(TRAINER, {}, "--strategy=dylu(2)", "dylu(2)", marks=long),
+        pytest.param(
+            TRAINER,
+            {},
+            "--strategy=chain(DyLU(2), Reduce(), Outer(1.0))",
+            refusal("counted-steps/strategy"),
+            marks=long,
+        ),
         pytest.param(
             TRAINER,
             {"model": "bert", "class_weights": [1.0, 5.0]},
             "--exact",
             "class weights",
             marks=long,
+        ),
+        pytest.param(
+            ACCELERATE, {"resume": ".", "breaks": True}, "--exact", "checkpoint first", marks=long
         ),
         pytest.param(
             ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long

@@ -7,6 +7,7 @@ import pytest
 from coterie.agents.adapters.ddp import is_torchrun_script
 from coterie.agents.adapters.script_sources import Call, reachable_calls
 from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.refusals import refusal
 
 PLAIN = """import torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
@@ -26,13 +27,22 @@ LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSamp
         (DDP + "1 / 0\ndist.all_gather([], data)", "`torch.distributed.all_gather` at train.py:7"),
         (DDP + "getattr(dist, 'send')(data, 1)", "`send` at train.py:6"),
         (DDP + "dist.broadcast(data, src=1)", "`broadcast` at train.py:6"),
-        (DDP + "torch.multiprocessing.spawn(print)", "start their own ranks"),
+        (DDP + "torch.multiprocessing.spawn(print)", refusal("script/launcher")),
+        (DDP + "dist.new_group([0])", refusal("script/collective")),
+        (DDP + "model.register_comm_hook(None, print)", refusal("script/hook")),
+        (
+            DDP + "iter(DataLoader(data, batch_sampler=DistributedSampler(data)))",
+            refusal("script/batch-sampler"),
+        ),
         (DDP + "part = data[dist.get_rank() :: 2]", "without a sampler (at train.py:6)"),
         (DDP + "at = rank * 6\nSubset(data, range(at, at + 6))", "sampler (at train.py:7)"),
-        (DDP + "data.shard(num_shards=2, index=args.rank)", "without a sampler"),
+        (DDP + "data.shard(num_shards=2, index=args.rank)", refusal("script/manual-shards")),
         (DDP + LEFT_OVER, "after the last batch of an epoch"),
-        ("dist.init_process_group('gloo', rank=0, world_size=8)", "world size to `--ranks`"),
-        ("from torch.distributed.fsdp import fully_shard\nfully_shard(model)", "support FSDP"),
+        ("dist.init_process_group('gloo', rank=0, world_size=8)", refusal("script/world")),
+        (
+            "from torch.distributed.fsdp import fully_shard\nfully_shard(model)",
+            refusal("script/sharding"),
+        ),
         ("from torch.distributed import fsdp\nfsdp.FullyShardedDataParallel(model)", "train.py:6"),
     ],
 )

@@ -36,6 +36,9 @@ train = DataLoader(common.make_rows(21), 5, shuffle=True, collate_fn=common.coll
 model, optimizer, test, scheduler = accelerator.prepare(model, optimizer, test, scheduler)
 loader = train = train if OPTIONS.get("unprepared") else accelerator.prepare(train)
 next(iter(train))
+if OPTIONS.get("breaks", "resume" not in OPTIONS):
+    for _ in train:
+        break
 if "resume" in OPTIONS:
     accelerator.load_state(OPTIONS["resume"])
     loader = accelerator.skip_first_batches(train, 2)

@@ -34,6 +34,10 @@ PARTIAL_METRIC_WARNING = (
     "samples. Divide totals by the number of gathered samples, not by the length of the dataset. "
     "Evaluation metrics cover all samples."
 )
+LATE_LOAD_ERROR = (
+    "The script calls accelerator.load_state after it has taken a training batch, when the agents "
+    "have already agreed on their weights and sample order. Load the checkpoint first."
+)
 PLATEAU_WARNING = (
     "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
     "agent's value, and the schedule may differ from that of one machine. Pass a validation metric."
@@ -196,6 +200,8 @@ def _save_state(
 
 
 def _read_step(use: AcceleratorUse, models: object, folder: str) -> None:
+    if use.steps is not None and use.steps.is_open and use.steps.number == use.first_step:
+        raise JobError(LATE_LOAD_ERROR)
     if (path := Path(folder) / STEP_FILE).exists():
         use.first_step = int(path.read_text(encoding="utf-8"))
 

@@ -6,6 +6,7 @@ has no part, it gets one sample, and the backward pass is left out.
 
 from __future__ import annotations
 
+import ast
 import copy
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
@@ -20,9 +21,11 @@ from coterie.agents.adapters.accelerate_training import (
     AcceleratorUse,
     unwrap_optimizer,
 )
+from coterie.agents.adapters.ddp_call_sites import locate
 from coterie.agents.adapters.model_loss import ModelLoss
 from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part
+from coterie.agents.adapters.unsupported import script_frames
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.proxies import gradient_versions
 from coterie.agents.user_loop.schedules import find_schedulers
@@ -213,12 +216,23 @@ class AccelerateLoop(AcceleratedTraining):
                 raise JobError(UNTRAINED_ERROR)
 
 
+def _is_peeking() -> bool:
+    """Return whether the script looks at one batch, and so may still load a checkpoint."""
+    if (frame := next(script_frames(), None)) is None:
+        return False
+    function, statement = locate((frame.f_code.co_filename, frame.f_lineno))
+    loops = (each for each in ast.walk(function) if isinstance(each, ast.For | ast.While))
+    if statement is None or any(statement in ast.walk(loop) for loop in loops):
+        return False
+    return "next(iter(" in ast.unparse(statement)
+
+
 def iterate(me: GroupAgent, use: AcceleratorUse, loader: Any) -> Iterator[Any] | None:
     """Return an epoch over a prepared loader, or None if the script does not train on it now."""
     training = use.training
     if not (torch.is_grad_enabled() and use.optimizers and use.loaders):
         return None
-    if training is None:
+    if training is None and not _is_peeking():
         original = training_loader(use.loaders)
     elif isinstance(training, AccelerateLoop) and not training.is_evaluating:
         original = training.loader

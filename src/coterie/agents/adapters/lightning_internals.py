@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import csv
-import fcntl
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -36,7 +35,9 @@ def keep_csv_rows(writer: Any) -> None:
 def prepare_data_in_turns(prepare: Callable[[Any], None], connector: Any) -> None:
     """Call `prepare_data` under a lock, since agents on one machine download the same files."""
     with open(sys.modules["__main__"].__file__ or __file__) as script:
-        with suppress(OSError):  # some network file systems have no locks
+        with suppress(ImportError, OSError):  # Windows and some file systems have no such locks
+            import fcntl
+
             fcntl.flock(script, fcntl.LOCK_EX)
         prepare(connector)
 

@@ -151,7 +151,8 @@ class FitHooks:
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
         fit = self.fit
         is_logged = trainer.loggers and trainer.global_step % (trainer.log_every_n_steps or 1) == 0
-        if fit.part is not None and not fit.steps.is_open and (is_logged or trainer.is_last_batch):
+        may_be_last = trainer.is_last_batch or fit.may_stop_alone  # Lightning logs when it stops
+        if fit.part is not None and not fit.steps.is_open and (is_logged or may_be_last):
             combine_step_metrics(trainer, len(fit.part.own), partial(fit.collect, "step metrics"))
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:

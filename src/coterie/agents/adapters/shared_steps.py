@@ -88,7 +88,8 @@ class SharedSteps:
         )
         self.loop.accumulate, self.loop.is_in_epoch = accumulate, True
         sizes = LoaderSizes(batches.batch_size, accumulate, num_train)
-        self.gradient = StepGradient(model, sizes, batches.fetch, me.report_inexact)
+        report = (lambda problem: None) if me.is_alone else me.report_inexact
+        self.gradient = StepGradient(model, sizes, batches.fetch, report)
         me.use_loop(self.loop, prepared, self.loop.count_round)
         me.register_state(shared_steps=self)
         wrap_backward(self._checking_backward)

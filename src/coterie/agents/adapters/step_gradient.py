@@ -73,7 +73,7 @@ class StepGradient:
     ) -> None:
         self._model, self._fetch, self._report_inexact = model, fetch, report_inexact
         self._sums = SummedLosses("auto", sizes, self._note_sum)
-        self._is_checked = False  # whether the loss was searched for coupled samples
+        self._is_checked = False
         self.begin(Share())
 
     def begin(self, share: Share) -> None:
@@ -101,11 +101,8 @@ class StepGradient:
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Call `run` with the weighted loss, unless the part has no targets."""
-        if not self._is_checked and len(part.own) < len(part.batch):
-            self._is_checked, config = True, getattr(self._model, "config", None)
-            balances_experts = getattr(config, "output_router_logits", False)
-            if balances_experts or compares_samples(loss, len(part.own) * part.num_copies):
-                self._report_inexact(COUPLED_PROBLEM)
+        if not self._is_checked and len(part.batch) > 1:
+            self._check(part, loss)
         if self._is_normalized or self._share.fraction == 1:
             self.weight = self.weight if self._is_normalized else None
             self._run(loss, 1.0, run)
@@ -118,6 +115,17 @@ class StepGradient:
                 self._run(loss, 1.0, run)
             elif divisor.value:
                 self._run(loss, self._factor(divisor), run)
+
+    def _check(self, part: Part, loss: Tensor) -> None:
+        """Report an inexact loss at the first step, even if only a later plan divides a batch."""
+        self._is_checked, config = True, getattr(self._model, "config", None)
+        balances_experts = getattr(config, "output_router_logits", False)
+        if balances_experts or compares_samples(loss, len(part.own) * part.num_copies):
+            self._report_inexact(COUPLED_PROBLEM)
+        if self._num_batches > 1 and not self._is_normalized:
+            has_class_weights = saved_by(_cross_entropy_node(loss), "weight", None) is not None
+            if has_class_weights or not self._divisor(part, loss).is_known:
+                self._report_inexact(UNEVEN_PROBLEM)
 
     def _run(self, loss: Tensor, factor: float, run: Callable[[Tensor], None]) -> None:
         weighted = loss if factor == 1.0 else loss * factor

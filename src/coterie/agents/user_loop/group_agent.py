@@ -148,12 +148,17 @@ class GroupAgent(ScriptAgent):
         part = self._batch_part() if is_training else None
         return tensor if part is None else gather(tensor, part)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run can have no other agents."""
+        agents = self._context.job.agents
+        return agents.num_requested == 1 and not agents.remote
+
     @cached_property
     def _has_only_common_steps(self) -> bool:
         job = self._context.job
-        is_alone = job.agents.num_requested == 1 and not job.agents.remote
         is_named = job.strategy != "auto" and parse(job.strategy).has_common_steps
-        return is_alone or job.exact or is_named
+        return self.is_alone or job.exact or is_named
 
     def _batch_part(self) -> BatchPart | None:
         """Return this agent's part of the current batch, or None if no other agent has a part."""
@@ -173,9 +178,7 @@ class GroupAgent(ScriptAgent):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
-        agents = self._context.job.agents
-        is_alone = agents.num_requested == 1 and not agents.remote
-        others = OtherOptimizers(lambda: None if is_alone else self._loop, self.warn)
+        others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             yield
 
