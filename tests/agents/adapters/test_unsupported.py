@@ -85,3 +85,20 @@ def test_a_script_s_own_snapshot_is_refused_in_a_resumed_run(tmp_path):
 sampler = DistributedSampler(data); sampler.set_epoch(2)
 for x in DataLoader(data, 2, sampler=sampler): pass"""
     assert "skipped twice" in run(tmp_path, PLAIN + DDP + text, Orders(), files={"state": b""})
+
+
+@pytest.mark.parametrize(
+    ("loss", "words"),
+    [
+        ("(model(x).tanh() @ model(x).T).mean()", "relates the samples"),
+        ("model(x).sum() / 17", "not a mean or a sum"),
+        ("model(x).mean(); print(loss / len(sampler))", "its sampler at train.py:8"),
+    ],
+)
+def test_results_that_depend_on_the_samples_of_a_rank_are_reported(tmp_path, loss, words):
+    text = f"""sampler = DistributedSampler(data[:8]); sampler.set_epoch(0)
+for x in DataLoader(data[:8], 2, sampler=sampler):
+    loss = {loss}; loss.backward(); optimizer.step()"""
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
+    assert words in str(orders.sent)

@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from coterie.agents.adapters.ddp_batches import global_loader
+from coterie.agents.adapters.ddp_call_sites import unreduced_total_lines
 from coterie.agents.adapters.ddp_files import unrepeatable_lines
 from coterie.agents.adapters.ddp_loop import DdpLoop
 from coterie.agents.adapters.ddp_shards import manual_shard_lines
@@ -55,6 +56,11 @@ FILES_WARNING = (
     "The script may append to, rename or delete a file (at {places}). Every agent is rank 0, so "
     "agents that share a folder would repeat lines or miss the file. Print such lines instead, and "
     "pass the final path to torch.save, which writes atomically."
+)
+RANK_TOTAL_WARNING = (
+    "The script divides by the length of its sampler at {place}. An agent does not see that number "
+    "of samples, so this metric is wrong unless the script reduces it. Count the samples in the "
+    "loop, and divide by that count."
 )
 _TRACKERS = ("wandb", "mlflow", "trackio", "comet_ml", "neptune", "clearml", "aim")
 _OTHER_LOOPS = ("coterie", "accelerate", "trl", "lightning", "pytorch_lightning", "transformers")
@@ -110,6 +116,8 @@ def _check_sources(
         if num_ranks > 1 and (lines := manual_shard_lines(tree)):
             raise JobError(unsupported("script/manual-shards", f"at {file.name}:{lines[0]}"))
         places += [f"{file.name}:{line}" for line in unrepeatable_lines(tree)]
+        for line in unreduced_total_lines(str(file)):
+            script.me.warn(RANK_TOTAL_WARNING.format(place=f"{file.name}:{line}"))
     if places:
         script.me.warn(FILES_WARNING.format(places=", ".join(places[:3])))
     trackers = {call.name.partition(".")[0]: call.place for call in reversed(calls)}

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 Place = tuple[str, int]  # a file and a line
 Stack = tuple[Place, ...]  # from the innermost call outwards
 _WORLD_SIZE = re.compile(r"world|nproc|\b(n|num)_?(gpu|rank|proc|replica|task|device)", re.I)
+_REDUCING = re.compile(r"reduce|average", re.I)
 _Node = ast.stmt | ast.expr
 _WHOLE = None  # in place of an element's index
 _Holders = dict[str, frozenset[int | None]]  # the elements that each variable is computed from
@@ -67,7 +68,7 @@ def usage_at(stack: Stack) -> Usage:
             if node.lineno <= line and _variables(dividend) & origins:
                 elements = elements or frozenset({_WHOLE})
             averaged |= elements if _is_world_size(divisor, file) else set()
-            is_per_rank |= bool(elements) and "sampler" in ast.unparse(divisor)
+            is_per_rank |= bool(elements) and _counts_rank_samples(divisor, file)
         divides_loss |= _divides_loss([each for each in nodes if each.lineno > line], holders)
         is_ambiguous |= is_listed and _divides_only_some(
             nodes, holders.keys() & origins - given, file
@@ -76,6 +77,21 @@ def usage_at(stack: Stack) -> Usage:
         is_passed = _is_helper(function, nodes, origins)
         returned = _returned(nodes, holders)
     return Usage(frozenset(averaged), is_per_rank, divides_loss, is_ambiguous, frozenset(sources))
+
+
+def unreduced_total_lines(file: str) -> list[int]:
+    """Return the lines that divide a running total by one rank's samples without reducing it."""
+    tree, lines = parse_file(file), set()
+    for function in (tree, *(each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef))):
+        nodes, reduced = list(_own_nodes(function)), set[str]()
+        for call in nodes:
+            if isinstance(call, ast.Call) and _REDUCING.search(ast.unparse(call.func)):
+                earlier = [each for each in nodes if each.lineno <= call.lineno]
+                reduced |= _follow_backward(earlier, _variables(call))
+        for node, dividend, divisor in _divisions(nodes):
+            if _variables(dividend) - reduced and _counts_rank_samples(divisor, file):
+                lines.add(node.lineno)
+    return sorted(lines)
 
 
 @functools.cache
@@ -263,6 +279,22 @@ def _divides_loss(nodes: Sequence[_Node], holders: _Holders) -> bool:
             divisors = (divisor for _, _, divisor in _divisions(earlier))
             return any(_variables(each) & terms and _elements(each, holders) for each in divisors)
     return False
+
+
+def _counts_rank_samples(divisor: ast.expr, file: str) -> bool:
+    names = (each for each in ast.walk(divisor) if isinstance(each, ast.Name | ast.Attribute))
+    return any("sampler" in n or n in _sampler_aliases(file) for n in map(ast.unparse, names))
+
+
+@functools.cache
+def _sampler_aliases(file: str) -> set[str]:
+    """Return the variables of a file that are assigned a DistributedSampler or its length."""
+    found = set[str]()
+    for target, value in (p for node in ast.walk(parse_file(file)) for p in _assignments(node)):
+        samplers = "|".join([r"[\w.]*sampler", *map(re.escape, found)])
+        if re.match(rf"[\w.]*DistributedSampler\(|len\(({samplers})\)$", ast.unparse(value)):
+            found.add(ast.unparse(target))
+    return found
 
 
 def _is_world_size(divisor: ast.expr, file: str) -> bool:

@@ -19,11 +19,11 @@ from coterie.agents.adapters.ddp_metrics import RankMetrics, script_stack
 from coterie.agents.adapters.ddp_numbering import BatchNumbering
 from coterie.agents.adapters.ddp_optimizers import ScriptOptimizers, twin_of
 from coterie.agents.adapters.patching import announce_batch_size
-from coterie.agents.adapters.step_gradient import MEAN_REDUCTION
+from coterie.agents.adapters.step_gradient import MEAN_REDUCTION, compares_samples
 from coterie.agents.adapters.unsupported import script_frames, script_place
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.shared_loader import SharedLoader
-from coterie.agents.user_loop.summed_loss import SUM_NOTICE, LoaderSizes, SummedLosses
+from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
 
@@ -40,6 +40,11 @@ UNEVEN_LOSS_PROBLEM = (
     "The loss is not a mean or a sum over samples, as with padding or class weights. It depends on "
     "how a batch is divided, so the result differs from that of torchrun."
 )
+COUPLED_LOSS_PROBLEM = (
+    "The loss relates the samples of a batch to each other, as a contrastive loss does. An agent's "
+    "samples are not those of a rank, so the result differs from that of torchrun. To compute the "
+    "loss on the global batch, use coterie.join() and me.gather."
+)
 RESUMED_TWICE_ERROR = (
     "The run is resumed, and the script has loaded weights too, so epochs could be skipped twice. "
     "Continue from the script's snapshot in a new run, or make the script start with "
@@ -55,18 +60,18 @@ class _RankSums(SummedLosses):
     """Scales summed losses as DDP does, which averages the sums of its ranks."""
 
     def __init__(self, me: GroupAgent, sizes: LoaderSizes, num_ranks: int) -> None:
-        super().__init__("auto", sizes, self._report)
+        super().__init__("auto", sizes, on_guess=lambda _: me.report_inexact(UNEVEN_LOSS_PROBLEM))
         self._me, self.num_ranks = me, num_ranks
-
-    def _report(self, text: str) -> None:
-        if text != SUM_NOTICE:
-            self._me.report_inexact(UNEVEN_LOSS_PROBLEM)
+        self._is_checked = me.is_alone and num_ranks == 1  # for coupled samples
 
     def scaled(  # type: ignore[override]
         self, loss: Tensor, num_samples: int, factor: float
     ) -> AbstractContextManager[bool]:
         if _has_uneven_mean(loss.grad_fn):
-            self._report(UNEVEN_LOSS_PROBLEM)
+            self._me.report_inexact(UNEVEN_LOSS_PROBLEM)
+        if not self._is_checked and compares_samples(loss, num_samples):
+            self._me.report_inexact(COUPLED_LOSS_PROBLEM)
+        self._is_checked = True
         return super().scaled(loss, num_samples, factor / self.num_ranks)
 
 
