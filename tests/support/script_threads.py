@@ -81,8 +81,8 @@ class ThreadAgent(threading.Thread):
                 self.sent.append(message)
             case effects.SendInBackground(make):
                 self.sent.extend(make())
-            case effects.ShareValue(key, _):
-                return f'"{key}"'
+            case effects.ShareValue(key, text):
+                return text if len(self.links) == 1 else f'"{key}"'
             case effects.Now():
                 return 0.0
         return self.communicate(effect)

@@ -43,8 +43,9 @@ def test_alone_each_thing_comes_back_itself_so_that_it_costs_nothing() -> None:
 
 def test_alone_no_step_calls_anything_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
     # Scripts of earlier tests may have left their wrappers in this process.
-    monkeypatch.setattr(torch.Tensor, "backward", inspect.unwrap(torch.Tensor.backward))
-    monkeypatch.setattr(DataLoader, "__iter__", inspect.unwrap(DataLoader.__iter__))
+    owners = {"backward": torch.Tensor, "__iter__": DataLoader, "is_initialized": torch.distributed}
+    for name, owner in owners.items():
+        monkeypatch.setattr(owner, name, inspect.unwrap(getattr(owner, name)))
     me = coterie.join()
     model, optimizer, loader, scheduler = me.prepare(*things())
     ours, called = str(Path(coterie.__file__).parent), set()

@@ -1,5 +1,6 @@
 """Loops as people write them give the weights of plain PyTorch on unequal agents."""
 
+import warnings
 from functools import partial
 from itertools import chain, islice, pairwise
 
@@ -74,12 +75,14 @@ def assert_as_plain(train, orders):
     return agents
 
 
-def training(loop, make_loader=None, accumulate=1, is_framework=False):
+def training(loop, make_loader=None, accumulate=1, is_framework=False, **options):
     def train(me):
         model, optimizer = initialised(nn.Linear(3, 1))
         loader = make_loader() if make_loader else DataLoader(X, 8 // accumulate)
         if me:
-            model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
+            model, optimizer, loader = me.prepare(
+                model, optimizer, loader, accumulate=accumulate, **options
+            )
         if me and is_framework:
             loader.keep_plain_batches()
 
@@ -207,25 +210,86 @@ def test_a_skipped_first_batch_is_not_taken_for_prefetching():
     assert_as_plain(training(skipping), changing_shares())
 
 
-def two_ahead(losses, step, loader, num):
-    for (x, _), _ in pairwise(pairwise(loader)):
-        losses(x).mean().backward()
+def test_half_of_a_sum_beside_another_sum_is_not_a_mean_over_two_samples():
+    def as_in_a_vae(losses, step, loader, num):
+        for x in chain(loader, loader):
+            (losses(x).sum() + 0.5 * losses(-x).sum()).backward()
+            step()
+
+    assert_as_plain(training(as_in_a_vae), changing_shares())
+
+
+def two_ahead(losses, step, loader, num, convert=lambda x: x):
+    for (x, _), _ in pairwise(pairwise(chain(loader, loader, [None, None]))):
+        losses(convert(x)).mean().backward()
         step()
+
+
+def test_fetching_two_batches_ahead_is_refused():
+    with pytest.raises(TrainingError, match="further ahead"):
+        run_agents(training(two_ahead), changing_shares())
+
+
+def test_fetching_two_batches_ahead_is_reported_if_the_script_copies_them():
+    train = training(partial(two_ahead, convert=torch.clone))
+    (agent,) = run_agents(train, {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]})
+    assert "fetched 3 batches" in agent.warnings[0]
 
 
 def one_backward(losses, step, loader, num):
-    iterator = iter(loader)
-    while batches := list(islice(iterator, num)):
-        sum(losses(x).mean() for x in batches).backward()
-        step()
+    for iterator in (iter(loader), iter(loader)):
+        while terms := [losses(x).mean() / num for x in islice(iterator, num)]:
+            sum(terms).backward()
+            step()
 
 
-@pytest.mark.parametrize(
-    ("loop", "num", "words"), [(two_ahead, 1, "further ahead"), (one_backward, 2, "exactly one")]
-)
-def test_batches_that_cannot_be_attributed_are_refused(loop, num, words):
-    with pytest.raises(TrainingError, match=words):
-        run_agents(training(loop, accumulate=num), changing_shares())
+def concatenated(losses, step, loader, num):
+    for iterator in (iter(loader), iter(loader)):
+        while batches := list(islice(iterator, num)):
+            losses(torch.cat(batches)).mean().backward()
+            step()
+
+
+def two_backward_each(losses, step, loader, num):
+    for iterator in (iter(loader), iter(loader)):
+        while batches := list(islice(iterator, num)):
+            for x in batches * 2:
+                (losses(x).mean() / num).backward()
+            step()
+
+
+@pytest.mark.parametrize("loop", [one_backward, concatenated, two_backward_each])
+@pytest.mark.parametrize(("num", "shares"), [(2, BOTH), (4, {"a": 4, "b": 4})])
+def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, shares):
+    orders = [group(1, "ab"), *blocks(1, 0, 8, shares), offer(1, 2), STOP]
+    train = training(loop, accumulate=num)
+    first, _ = assert_as_plain(train, {"a": orders, "b": orders})
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        torch.testing.assert_close(train(SingleAgent()), train(None))
+    assert bool(first.warnings) == bool(caught) == (loop is concatenated)
+
+
+def test_one_backward_pass_over_unequal_parts_needs_stable_shares():
+    with pytest.raises(JobError, match="stable_shares=True"):
+        run_agents(training(one_backward, accumulate=2), changing_shares())
+    assert_as_plain(training(one_backward, accumulate=2, stable_shares=True), changing_shares())
+
+
+def test_a_loop_that_fetches_first_may_call_step_after_every_batch():
+    def train(me, num):
+        model, optimizer = initialised(nn.Linear(3, 1))
+        *_, optimizer, loader = me.prepare(
+            model, optimizer, DataLoader(X, 8 // num), accumulate=num
+        )
+        for iterator in (iter(loader), iter(loader)):
+            while batches := list(islice(iterator, num)):
+                for x in batches:
+                    (model(x).square().mean() / num).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return weights_of(model)
+
+    assert_as_plain(lambda me: train(me or SingleAgent(), 2 if me else 1), changing_shares())
 
 
 def gan(me, is_due=lambda me, num_steps: True, is_container=False):

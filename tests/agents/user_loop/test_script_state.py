@@ -184,6 +184,28 @@ def test_a_resumed_script_continues_with_its_state(train, at, ending):
     assert_as_alone(train, run_agents(train, {"a": rest}, first.checkpoint))
 
 
+def evaluated(me):
+    model, optimizer, loader = prepared(me)
+    history = []
+    for _ in range(4):
+        for index, batch in enumerate(loader):
+            take_step(model, optimizer, [each / (1 + index) for each in batch])
+        history.append(me.agree(me.is_first and model.bias.item()))
+    return history
+
+
+def test_an_index_that_only_the_loss_uses_is_reported_too():
+    assert "`index` counts it twice" in failure(evaluated, 9)[0].warnings[0]
+
+
+def test_a_resumed_script_receives_the_agreed_values_of_finished_epochs():
+    save = SendState(group_version=1, ticket=9, includes_model=True)
+    (first,) = run_agents(evaluated, {"a": [group(1, "a"), *steps(1, 0, 9, {"a": 8}), save]})
+    rest = [group(1, "a"), offer(1, 2), *steps(1, 9, 16, {"a": 8}), offer(1, 4), STOP]
+    (resumed,) = run_agents(evaluated, {"a": rest}, first.checkpoint)
+    assert resumed.result[:2] == pytest.approx(evaluated(SingleAgent())[:2])
+
+
 def test_a_late_agent_does_not_overwrite_state_that_nobody_registered(tmp_path):
     def train(me):
         model, optimizer, loader = prepared(me)

@@ -6,6 +6,7 @@ on several agents, whether it calls `step()` after every batch or counts the bat
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -25,7 +26,7 @@ from coterie.agents.user_loop.proxies import (
     OptimizerProxy,
     gradient_versions,
 )
-from coterie.agents.user_loop.read_ahead import BatchTracer, Pace
+from coterie.agents.user_loop.read_ahead import MERGED_WARNING, BatchTracer, Pace
 from coterie.agents.user_loop.schedules import has_schedule_ended
 from coterie.agents.user_loop.script_calls import Clip, take_over_clipping, wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
@@ -59,6 +60,7 @@ class AccumulatingLoader(LoaderProxy):
         self._waiting = deque[_Fetched]()  # fetched before the script was done with earlier ones
         self._is_trained = True  # whether the current batch has had a backward pass
         self._pace, self._tracer = Pace.UNKNOWN, BatchTracer()
+        self._is_first_call = True  # of `optimizer.step`
 
     @property
     def is_due(self) -> bool:
@@ -90,8 +92,16 @@ class AccumulatingLoader(LoaderProxy):
 
     def note_step_call(self, has_closure: bool) -> None:
         """Stop queueing batches if the script has not fetched any early before its first step."""
+        is_untraced = self._is_first_call and self._tracer.lag is None
+        is_all_fetched = len(self._waiting) == self._num_per_step - self._num_seen > 0
+        self._is_first_call = False
         if has_closure:
             self._advance()
+        elif is_untraced and is_all_fetched and self._pace is Pace.AHEAD:
+            warnings.warn(MERGED_WARNING, stacklevel=3)
+            self._pace, clips = Pace.ONE_BY_ONE, self.clips
+            self._begin_all()
+            self.clips = clips
         elif self._pace is Pace.UNKNOWN and self._waiting and self._is_trained:
             self._pace = Pace.AHEAD
         elif self._pace is Pace.UNKNOWN:

@@ -252,7 +252,9 @@ class GroupAgent(ScriptAgent):
                 f"me.agree cannot share a {type(value).__name__} ({error}). Pass numbers, "
                 "strings, lists or dicts."
             ) from error
-        agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
+        execute = self._context.execute
+        text = self._state.agree(key, text, lambda own: execute(effects.ShareValue(key, own)))
+        agreed: T = json.loads(text)
         return agreed
 
     @property
@@ -379,6 +381,7 @@ class GroupAgent(ScriptAgent):
         self._loop = loop = ScriptLoop(
             prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
+        loop.report_inexact = self.report_inexact
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn, self.report_inexact)

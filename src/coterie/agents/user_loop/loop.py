@@ -26,9 +26,11 @@ from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.proxies import OptimizerProxy
 from coterie.agents.user_loop.read_ahead import (
     LATE_STEP_WARNING,
+    MERGED_WARNING,
     STALE_WARNING,
     STRATEGY_ERROR,
     TOO_FAR_ERROR,
+    UNEQUAL_PARTS_PROBLEM,
     UNMATCHED_ERROR,
     BatchTracer,
     Pace,
@@ -195,6 +197,7 @@ class ScriptLoop:
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
         self.summed_losses = SummedLosses()
+        self.report_inexact = warn
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
@@ -468,9 +471,11 @@ class ScriptLoop:
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[None]:
         """Attribute a backward pass to the current batch."""
-        if self.pace is Pace.UNKNOWN and (self._prefetch or self.is_reading):
+        step = self.open_step
+        is_unclear = self._prefetch or self.is_reading or (step and step.has_queued)
+        if self.pace is Pace.UNKNOWN and is_unclear:
             self.tracer.trace(loss)
-        if (step := self.open_step) is None:
+        if step is None:
             yield
             return
         if step.current.scale and not step.is_weight_stated and self.pace is not Pace.ONE_BY_ONE:
@@ -482,7 +487,19 @@ class ScriptLoop:
         step.num_backward += 1
         if step.has_queued:
             self._clips = []
+        uses_newest = self.pace is Pace.UNKNOWN and self.tracer.lag == 0
+        is_waiting = step.is_all_given and step.num_begun < step.num_given
+        if is_waiting and not self._prefetch and (uses_newest or self.pace is Pace.MERGED):
+            self._merge(step)
         step.advance()
+
+    def _merge(self, step: OpenStep) -> None:
+        """Accept a gradient that cannot be attributed to the single batches of its step."""
+        if self._prefetch is not None or (step.weight and not step.parts[0].scale):
+            raise TrainingError(UNMATCHED_ERROR)
+        self.pace = Pace.MERGED
+        if not step.merge():
+            self.report_inexact(UNEQUAL_PARTS_PROBLEM)
 
     def _infer_step_divisor(self, step: OpenStep, loss: Tensor) -> None:
         """Weigh a loss that the script divides by a count over all batches of the step."""
@@ -540,10 +557,15 @@ class ScriptLoop:
         if (step := self.begin_step_call()) is None:
             return
         num_parts = len(step.parts)
+        if step.is_all_given and step.has_queued and step.num_backward != num_parts:
+            is_untraced = self.pace is Pace.UNKNOWN and self.tracer.lag is None
+            if step.num_backward > num_parts or self.pace is Pace.MERGED:
+                self._merge(step)
+            elif is_untraced and not (step.num_early_calls or self._prefetch):
+                self._warn(MERGED_WARNING)
+                self._merge(step)
         if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
             step.num_early_calls += 1
-        elif step.has_queued and step.num_backward > num_parts:
-            raise TrainingError(UNMATCHED_ERROR)
         else:
             self._submit(step)
 

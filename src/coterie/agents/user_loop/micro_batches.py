@@ -103,6 +103,13 @@ class MicroBatchWeights:
             self._weights[-1] = weight
             self.stated = sum(self._weights)
 
+    def level(self, weight: float) -> None:
+        """Give all batches of the step one weight, and undo the scaling of the first gradient."""
+        if self._weights:
+            self._scale(self._weights[-1] / self._weights[0])
+            self._weights = [weight] * self._num_per_step
+            self.stated = self.stated and sum(self._weights)
+
     def finish(self) -> None:
         """Turn the sum of all batches into their mean."""
         if self._weights:

@@ -39,6 +39,7 @@ class OpenStep:
         self.is_weight_stated = False  # by the script, for the current batch
         self.current_weight = 0.0
         self._inferred: dict[int, float] = {}  # weights of batches that wait
+        self._stated: list[float] = []  # the weights that were passed to `weigh`
         self._weights = MicroBatchWeights(self.gradients, len(self.parts))
         self._versions: GradientVersions = []  # when the current batch began
         self._muted = ExitStack()
@@ -94,11 +95,25 @@ class OpenStep:
         else:
             self._weights.begin(self.current.weight)
         if self.num_begun in self._inferred:
-            self.weigh(self._inferred[self.num_begun])
+            self._set_weight(self._inferred[self.num_begun])
         self._versions = gradient_versions(self._parameters)
+
+    def merge(self) -> bool:
+        """Attribute the gradient to all batches alike, and return whether that is exact."""
+        weights = [each / self.current.copies for each in self._stated] or [
+            self._inferred[at] / part.copies if at in self._inferred else part.weight
+            for at, part in enumerate(self.parts, 1)
+        ]
+        self._weights.level(max(MIN_WEIGHT, math.fsum(weights) / len(weights)))
+        self.num_begun, self.has_queued, self._versions = self.num_given, False, []
+        return math.isclose(min(weights), max(weights))
 
     def weigh(self, weight: float) -> None:
         """Set the weight of the current batch."""
+        self._stated.append(weight)
+        self._set_weight(weight)
+
+    def _set_weight(self, weight: float) -> None:
         if self.current.scale:
             self.current_weight = weight / self.current.copies
             self._weights.state(self.current_weight)
@@ -108,7 +123,7 @@ class OpenStep:
         """Set the weight of the batch that was given last."""
         self._inferred[self.num_given] = weight
         if self.num_begun == self.num_given:
-            self.weigh(weight)
+            self._set_weight(weight)
 
     @property
     def has_stated_weight(self) -> bool:

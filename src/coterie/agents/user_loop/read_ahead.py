@@ -27,6 +27,21 @@ UNMATCHED_ERROR = (
     "loss.backward() for each batch, in the order in which they were fetched. Call it that way, or "
     "fetch each batch after the previous backward pass."
 )
+UNEQUAL_PARTS_PROBLEM = (
+    "The script does not call loss.backward() once for each accumulated batch, so this agent's "
+    "parts of them count equally although their sizes differ. Call it once for each batch, or pass "
+    "stable_shares=True to me.prepare, which divides all full batches alike."
+)
+MERGED_WARNING = (
+    "The script calls optimizer.step() after fewer backward passes than batches, so Coterie "
+    "assumes that its loss covers all of them. If it only fetches batches early, the result is "
+    "wrong. In that case, call optimizer.step() only after the last batch of a step."
+)
+SKIPPED_WARNING = (
+    "The script fetched {num} batches before its first optimizer step, and Coterie assumes that it "
+    "skipped all but the last. If it trains on them later, the result is wrong. In that case, "
+    "fetch at most one batch ahead, and use num_workers to prefetch more."
+)
 STRATEGY_ERROR = (
     "The script fetches the next batch before optimizer.step(), but this run does not know its "
     "batches in advance. Fetch the batch after the step, or start a new run with --exact."
@@ -48,6 +63,7 @@ class Pace(Enum):
     UNKNOWN = auto()
     ONE_BY_ONE = auto()  # after it is done with the previous batch
     WITHIN_STEP = auto()  # early, but only those of the current step
+    MERGED = auto()  # like WITHIN_STEP, but without a backward pass for each batch
     AHEAD = auto()  # the first batch of a step, before the previous step has ended
 
 

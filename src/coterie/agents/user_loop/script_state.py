@@ -33,6 +33,10 @@ NOT_RESTORED_WARNING = (
     "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
     "and create moving averages before the first epoch."
 )
+REPEATED_INDEX_WARNING = (
+    "An interrupted step is repeated, so the script's loop index `{name}` counts it twice. If "
+    "training depends on that index, count steps with `step += 1` instead."
+)
 RESTARTED_RATE_WARNING = (
     "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
     "had reached {before:.3g}. Pass the values that it is computed from to me.register_state."
@@ -75,6 +79,10 @@ class ScriptState:
     def begin_epoch(self) -> None:
         """Note that `me.epochs` is about to begin an epoch, or has none left."""
 
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Propose a value to the other agents through `share`, and return the agreed one."""
+        return share(text)
+
 
 class LoopState(ScriptState):
     """The state of a script that is led to the position at which the state was read."""
@@ -99,6 +107,7 @@ class LoopState(ScriptState):
         self._pending: State | None = None
         self._unrestored_rate: float | None = None  # which the script set before it had the state
         self._has_reached_step = False  # of the pending state
+        self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
 
     @property
     def is_behind(self) -> bool:
@@ -168,13 +177,24 @@ class LoopState(ScriptState):
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
             self._load_pending(ScriptVariables(_script_frame()))
 
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Repeat the values of finished epochs, whose weights a resumed script no longer has."""
+        if self._loop.is_in_epoch:
+            return share(text)
+        num_epochs, text = self._epoch_values.get(key, (self._loop.num_epochs, text))
+        self._epoch_values[key] = num_epochs, share(text)
+        return self._epoch_values[key][1]
+
     # -- called by the worker, while the script waits ---------------------------------------------
 
     def state_dict(self) -> State:
         if self._pending is not None:
             return self._pending
         self._observed.find_results(ScriptVariables(self._frame))
+        # The latest values are left out, so that a run can be resumed after it has stopped early.
+        values = {k: v for k, v in self._epoch_values.items() if v[0] < self._loop.num_epochs}
         return super().state_dict() | {
+            "epoch_values": values,
             "position": self._position,
             "epoch": self._loop.num_epochs - 1,
             "step": self._step,
@@ -188,6 +208,7 @@ class LoopState(ScriptState):
     def load_state_dict(self, state: State) -> None:
         """Keep a state until the script has reached its position."""
         self.has_missed_steps, self._pending = True, None
+        self._epoch_values |= state.get("epoch_values", {})
         self._num_edits = Counter(state.get("edits", ()))
         has_counters = any(each["stride"] for _, each in state.get("counters", ()))
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
@@ -246,6 +267,8 @@ class LoopState(ScriptState):
         for key in self._observed.load_counters(variables, counters):
             if counters[key].scope == "run" or self._sets_rate_in_epochs:
                 self._warn_of(key)
+            elif is_repeated and counters[key].is_loop_index and not self._is_renumbered:
+                self._warn(REPEATED_INDEX_WARNING.format(name=key[-1]))
         if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
             self._registered.load_state_dict(state["registered"])
             self._observed.load_results(variables, state["results"])
@@ -270,6 +293,11 @@ class LoopState(ScriptState):
 
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
+
+    @property
+    def _is_renumbered(self) -> bool:
+        """Whether an adapter corrects the index of `enumerate(loader)`."""
+        return self._loop.order is not None and self._loop.order.keeps_plain_batches
 
     @property
     def _sets_rate_in_epochs(self) -> bool:

@@ -23,7 +23,7 @@ from coterie.agents.user_loop.loop import ScriptLoop, StartWorker
 from coterie.agents.user_loop.micro_batches import NUM_FILLER, split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
 from coterie.agents.user_loop.proxies import LoaderProxy
-from coterie.agents.user_loop.read_ahead import Pace
+from coterie.agents.user_loop.read_ahead import SKIPPED_WARNING, Pace
 from coterie.errors import JobError
 from coterie.tasks.loss_weights import script_weight
 from coterie.tasks.passes import Streamed
@@ -110,6 +110,9 @@ class SharedLoader(LoaderProxy):
             num_skipped = yield from self._read(self._plain_batches())
             self._trains_without_grad = num_skipped is not None
         if num_skipped is not None:  # the script trains after all
+            is_untraced = self._loop.pace is Pace.UNKNOWN and self._loop.tracer.lag is None
+            if is_untraced and num_skipped >= self._loop.accumulate:
+                self._warn(SKIPPED_WARNING.format(num=num_skipped + 1))
             yield from self._train(num_skipped - num_skipped % self._loop.accumulate)
 
     def _train(

@@ -422,7 +422,7 @@ class SummedLosses:
         if self._reduction == "sum":
             return {loss.grad_fn}, True
         terms = find_terms(loss, num_samples)
-        sums = [term for term in terms.sums if self._is_sum(term, num_samples, is_needed)]
+        sums = [term for term in terms.sums if self._is_sum(term, terms, num_samples, is_needed)]
         if is_needed and not terms.is_complete:
             if sums:
                 raise JobError(TOO_MANY_TERMS_ERROR)
@@ -430,12 +430,22 @@ class SummedLosses:
         is_sum = bool(sums) and len(sums) == len(terms.sums) and not terms.has_means
         return {term.node for term in sums}, is_sum
 
-    def _is_sum(self, term: SummedTerm, num_samples: int, is_needed: bool) -> bool:
+    def _judge(self, term: SummedTerm, terms: LossTerms, num_samples: int) -> Verdict:
+        """Take a round factor for a weight if the rest of the loss is summed, as in a VAE."""
+        verdict = judge(term, num_samples, self._sizes)
+        if verdict != "unknown" or terms.has_means or term.divisors:
+            return verdict
+        others = {judge(each, num_samples, self._sizes) for each in terms.sums if each is not term}
+        return "sum" if others == {"sum"} and all(map(_is_round, term.factors)) else verdict
+
+    def _is_sum(
+        self, term: SummedTerm, terms: LossTerms, num_samples: int, is_needed: bool
+    ) -> bool:
         if not is_needed:  # with the whole batch, its size and the loader's cannot be told apart
-            return judge(term, num_samples, self._sizes) == "sum"
+            return self._judge(term, terms, num_samples) == "sum"
         known = self._verdicts.get(term.form)
         if known is None:
-            verdict = judge(term, num_samples, self._sizes)
+            verdict = self._judge(term, terms, num_samples)
         elif (verdict := known.revised(term, num_samples)) == known.verdict:
             return verdict == "sum"
         if verdict == "ambiguous":
