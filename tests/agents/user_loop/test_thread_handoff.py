@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.agents.user_loop.loop import EndRequest, StepRequest, ThreadHandoff
+from coterie.agents.user_loop.thread_handoff import EndRequest, StepRequest, ThreadHandoff
 from coterie.training.user_loop import LoopEnded
 
 

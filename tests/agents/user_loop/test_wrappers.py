@@ -16,9 +16,10 @@ from torch.utils.data import (
 )
 
 from coterie.agents.user_loop.api import SingleAgent
-from coterie.agents.user_loop.loop import EpochRequest, ScriptLoop, SharedOptimizer
+from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.thread_handoff import EpochRequest
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.errors import JobError
 from coterie.tasks.passes import Streamed as Numbered

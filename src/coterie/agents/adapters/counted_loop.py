@@ -14,7 +14,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.adapters.step_shares import RoundSteps, Share, round_shares
-from coterie.agents.user_loop.loop import EpochRequest, ScriptLoop, StepRequest
+from coterie.agents.user_loop.loop import ScriptLoop
+from coterie.agents.user_loop.thread_handoff import EpochRequest, StepRequest
 from coterie.leases import Lease
 from coterie.training.parameter_vector import named_parameters
 

@@ -23,13 +23,7 @@ from coterie.agents.user_loop.api import ScriptAgent, T
 from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.loop import (
-    NO_STEP_ERROR,
-    EndRequest,
-    LoopRequest,
-    ScriptLoop,
-    StepRequest,
-)
+from coterie.agents.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.agents.user_loop.multi_optimizer import OtherOptimizers
 from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
@@ -41,6 +35,7 @@ from coterie.agents.user_loop.script_state import LoopState, ScriptState
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.step_collectives import StepCollectives
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
 from coterie.agents.user_loop.whole_batch import BatchPart, gather, share_batch_norm
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of

@@ -1,19 +1,16 @@
 """Connects a script's training loop to the worker thread.
 
 The worker requests gradients (see `UserLoop`), and the prepared loader and optimizer respond from
-the script. Only one of the two threads runs at a time, so they need no locks.
+the script. This module decides what the script's fetches, backward passes and steps mean.
 """
 
 from __future__ import annotations
 
 import math
 import re
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, replace
-from itertools import pairwise
-from queue import SimpleQueue
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, Protocol
 
 import torch
@@ -21,7 +18,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.batch_order import BatchOrder
-from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepBatches, split_step
 from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.proxies import OptimizerProxy
 from coterie.agents.user_loop.read_ahead import (
@@ -32,23 +28,23 @@ from coterie.agents.user_loop.read_ahead import (
     TOO_FAR_ERROR,
     UNEQUAL_PARTS_PROBLEM,
     UNMATCHED_ERROR,
-    BatchTracer,
     Pace,
 )
 from coterie.agents.user_loop.script_calls import Clip, SeenLoss, clip_norm
+from coterie.agents.user_loop.step_supply import Prefetch, StepSupply
 from coterie.agents.user_loop.summed_loss import SummedLosses
+from coterie.agents.user_loop.thread_handoff import (
+    EpochRequest,
+    StartWorker,
+    StepRequest,
+)
 from coterie.errors import NonFiniteError, TrainingError
-from coterie.machine.torch_internals import BatchNorm
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import (
-    LoopEnded,
-    RoundPlan,
     ScriptRaised,
     StepSkipped,
     Successor,
-    UpcomingBatches,
 )
-from coterie.transport.control.messages import UserLoopEnded, WireMessage
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended
@@ -65,89 +61,6 @@ NO_STEP_ERROR = (
 )
 
 
-@dataclass(frozen=True)
-class StepRequest:
-    """Asks the script for the gradient on these positions. The response is the loss."""
-
-    data_epoch: int
-    positions: Sequence[int]  # none in an idle step
-    followed_by: Successor = "next step"
-
-
-@dataclass(frozen=True)
-class EpochRequest:
-    """Asks the script to end all earlier epochs. The response is whether it begins this one."""
-
-    data_epoch: int
-
-
-@dataclass(frozen=True)
-class EndRequest:
-    """Tells the script that no further requests will come. `error` is set if the worker failed."""
-
-    error: BaseException | None = None
-    is_abrupt: bool = False  # the worker has left without handing over the final weights
-
-
-LoopRequest = StepRequest | EpochRequest | EndRequest
-StartWorker = Callable[[], LoopRequest]
-
-
-class ThreadHandoff:
-    """Passes requests from the worker's thread to the script's thread, and responses back.
-
-    >>> handoff, answers = ThreadHandoff(), []
-    >>> handoff.start_worker(lambda: answers.append(handoff.ask(EpochRequest(0))))
-    EpochRequest(data_epoch=0)
-    >>> handoff.answer(True), answers
-    (EndRequest(error=None, is_abrupt=True), [True])
-    """
-
-    def __init__(self) -> None:
-        self._requests: SimpleQueue[LoopRequest] = SimpleQueue()
-        self._answers: SimpleQueue[Any] = SimpleQueue()
-        self.is_finished = False  # whether the worker has ended
-        self.while_waiting: Callable[[Any], AbstractContextManager[object]] = nullcontext
-
-    def ask(self, request: LoopRequest) -> Any:
-        """Send a request from the worker, and return the response or raise it if it is an error."""
-        self._requests.put(request)
-        answer = self._answers.get()
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    def start_worker(self, run_loop: Callable[[], object]) -> LoopRequest:
-        """Start the worker in a thread, and return its first request."""
-
-        def run() -> None:
-            error: BaseException | None = None
-            try:
-                run_loop()
-            except BaseException as raised:  # for the loop, which waits
-                error = raised
-            self.is_finished = True
-            self._requests.put(EndRequest(error, is_abrupt=True))
-
-        threading.Thread(target=run, daemon=True).start()
-        return self._requests.get()
-
-    def answer(self, answer: Any) -> LoopRequest:
-        """Respond from the script's thread, and wait for the next request."""
-        with self.while_waiting(answer):
-            self._answers.put(answer)
-            return self._requests.get()
-
-
-@dataclass(frozen=True)
-class _Prefetch:
-    """A script's request for a batch beyond the open step."""
-
-    step: OpenStep | None  # that the batch belongs to, or None if the iteration ended instead
-    plan: RoundPlan | None  # from which the batch was predicted
-    num_backward: int | None  # in the open step until then, if all its batches were trained
-
-
 class EarlySteps(Protocol):
     """Optimizers that may step before the round's exchange."""
 
@@ -156,12 +69,8 @@ class EarlySteps(Protocol):
     def undo(self) -> None: ...
 
 
-class ScriptLoop:
-    """The state of a script's training loop on one agent.
-
-    A batch has `batch_size` samples over all agents, and a step takes `accumulate` batches. Without
-    an `order`, the worker shuffles the samples, and its requests hold dataset indices.
-    """
+class ScriptLoop(StepSupply):
+    """The state of a script's training loop on one agent."""
 
     def __init__(
         self,
@@ -172,26 +81,14 @@ class ScriptLoop:
         order: BatchOrder | None = None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.model, self.optimizer, self.order, self._warn = model, optimizer, order, warn
-        self.accumulate, self.batch_size = accumulate, batch_size * accumulate
-        has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
-        self._min_samples = 2 if has_norm else 1  # one sample has no variance
-        self.handoff = ThreadHandoff()
-        self.num_epochs = 0  # that the loop has begun
+        super().__init__(model, optimizer, batch_size, accumulate, order, warn)
         self.is_in_epoch = False
         self.max_norm = math.inf  # to clip the gradient to before a step
         self._clips: list[Clip] = []  # that the script asked for since the last batch
-        self._parameters = [p for _, p in named_parameters(model, optimizer)]
         self.loss = math.nan  # of the current batch, if the loop reports it
         self.seen_loss = SeenLoss()  # of the current step, where it does not
         self.weight: float | None = None  # of the last step, if it is not the leased samples
         self.has_stepped = False  # in this epoch
-        self.upcoming_batches: UpcomingBatches = tuple
-        self.round_plan: RoundPlan | None = None
-        self._request: LoopRequest | None = None
-        self.open_step: OpenStep | None = None
-        self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
-        self._prefetch: _Prefetch | None = None
         self.turns: EarlySteps | None = None
         self._num_dropped = 0  # batches in a row whose gradient the loop discarded
         self._num_late_epochs = 0  # begun after the run has ended
@@ -202,11 +99,10 @@ class ScriptLoop:
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
 
     def _init_reading(self) -> None:
-        self.num_batches = self.num_step_calls = 0
+        self.num_step_calls = 0
         self.is_reading = False  # whether the script holds a batch that is not for training
         self.num_ignored_steps = 0  # on such batches
         self.has_missed_step = False  # whether it last began to read after a backward pass
-        self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
         self.is_peeking = False  # whether the script has begun an iteration and not yet stepped
         self._is_discarding, self._discarded = False, ExitStack()
         self.is_idle = False  # whether the script's latest step was outside of the run's steps
@@ -223,24 +119,6 @@ class ScriptLoop:
         """Whether the next gradient will be clipped."""
         return bool(self._clips) or math.isfinite(self.max_norm)
 
-    @property
-    def num_positions(self) -> int | None:
-        """The length of an epoch, if the loader's own order is used."""
-        return self.order.num_positions if self.order else None
-
-    @property
-    def reads_ahead(self) -> bool:
-        """Whether the script fetches a batch of the next step before the current step ends."""
-        return self.pace is Pace.AHEAD
-
-    def expect_read_ahead(self) -> None:
-        """Note that the same script has read ahead on another agent."""
-        self.pace = Pace.AHEAD
-
-    def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
-        """Compute the mean gradient on these samples, and return the loss, or NaN if unknown."""
-        return float(self.handoff.ask(StepRequest(data_epoch, indices)))
-
     def idle_step(self, data_epoch: int, followed_by: Successor = "next step") -> None:
         """Let the script take a step on batches that do not count, and leave no gradient."""
         self.optimizer.zero_grad()
@@ -249,24 +127,10 @@ class ScriptLoop:
         finally:
             self.optimizer.zero_grad()
 
-    def holds_wrong_batch(self, data_epoch: int) -> bool:
-        """Return whether the batches that agents have prefetched do not make up this round's."""
-        held, plan = self._prefetch, self.round_plan
-        if held is None or held.step is None or plan is None:
-            return False
-        place = held.step.data_epoch, held.step.batches.number
-        if held.plan is None or place != (data_epoch, plan.last_step):
-            return True
-        return not plan.has_agents_of(held.plan, self.num_positions or 0)
-
     def undo_turns(self) -> None:
         """Undo the optimizer steps that the script has taken in a round that is cancelled."""
         if self.turns is not None:
             self.turns.undo()
-
-    def request_epoch(self, data_epoch: int) -> bool:
-        """End all earlier epochs, and return whether the script begins this one."""
-        return bool(self.handoff.ask(EpochRequest(data_epoch)))
 
     def finish_gradient(self) -> None:
         """Apply the clipping that the script requested to the combined gradient."""
@@ -277,57 +141,7 @@ class ScriptLoop:
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
 
-    def end(self) -> None:
-        """End the loop, and wait until the script has finished."""
-        self.handoff.ask(EndRequest())
-
     # -- called by the user's script --------------------------------------------------------------
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the run has ended."""
-        return isinstance(self._request, EndRequest)
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the run has ended for this agent while its weights may be outdated."""
-        return isinstance(self._request, EndRequest) and self._request.is_abrupt
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the other agents have already finished the epoch that this script began last."""
-        match self._request:
-            case EpochRequest(data_epoch):
-                return data_epoch > self.num_epochs
-            case StepRequest(data_epoch):  # steps follow only once a loop has begun their epoch
-                return data_epoch >= self.num_epochs + self._is_epoch_undone
-        return False
-
-    @property
-    def request(self) -> LoopRequest | None:
-        """The worker's current request."""
-        return self._request
-
-    @property
-    def has_begun(self) -> bool:
-        """Whether the first epoch has begun."""
-        return self._request is not None
-
-    def start_worker(self, start_worker: StartWorker) -> int:
-        """Start the worker if needed, and return the number of epochs that the run has finished."""
-        if self._request is None:
-            self._request = start_worker()
-        self._end_script_if_stopped()
-        return 0 if isinstance(self._request, EndRequest) else self._request.data_epoch
-
-    def likely_next_batch(self, indices: Sequence[int]) -> Sequence[int]:
-        """Return the batch that probably follows this one, or an empty sequence."""
-        epoch = self.open_step.data_epoch if self.open_step else None
-        if epoch is None:
-            return ()
-        steps = (self._batches_at(epoch, positions) for positions in self.upcoming_batches())
-        parts = (part.indices for step in steps for part in step.parts)
-        return next((next_batch for part, next_batch in pairwise(parts) if part == indices), ())
 
     def enter_epoch(self, start_worker: StartWorker) -> None:
         """Begin an epoch, or continue one in which the script has only peeked at a batch."""
@@ -357,11 +171,6 @@ class ScriptLoop:
         return is_dropped or bool(self.seen_loss) or not self._is_untouched()
 
     @property
-    def has_had_batch(self) -> bool:
-        """Whether the script has ever received a batch of a step."""
-        return self.num_batches > 0
-
-    @property
     def is_discarding(self) -> bool:
         """Whether the current batch does not count."""
         return self._is_discarding or bool(self.open_step and not self.open_step.current.scale)
@@ -371,21 +180,6 @@ class ScriptLoop:
         """The weight of the current batch in the global gradient, comparable between agents."""
         step = self.open_step
         return 0.0 if step is None or self._is_discarding else step.current_weight
-
-    @property
-    def is_ending_step(self) -> bool:
-        """Whether the script waits in `optimizer.step` after it has asked for a further batch."""
-        return self._prefetch is not None and self.open_step is None
-
-    @property
-    def has_ended_iteration(self) -> bool:
-        """Whether the script has prefetched up to the end of its epoch before the step."""
-        return self.reads_ahead and self._prefetch is not None and self._prefetch.step is None
-
-    @property
-    def newest_step(self) -> OpenStep | None:
-        """The step of the batch that the script has received last."""
-        return (self._prefetch and self._prefetch.step) or self.open_step
 
     @property
     def is_only_reading(self) -> bool:
@@ -447,14 +241,6 @@ class ScriptLoop:
                 case _:
                     self._end_script_if_stopped()
                     return None
-
-    def _end_script_if_stopped(self) -> None:
-        """End the script here, so that it neither evaluates nor saves outdated weights."""
-        if isinstance(self._request, EndRequest) and self._request.is_abrupt:
-            if self._request.error is not None:
-                raise self._request.error
-            print("coterie: this agent does not hold the final weights, so its script ends here.")
-            raise SystemExit
 
     def weigh(self, weight: float, is_inferred: bool = False) -> None:
         """Set the weight of the current batch, or raise TrainingError after its backward pass."""
@@ -617,57 +403,12 @@ class ScriptLoop:
                 step.is_dropped = step.num_trained > 0
         self.optimizer.zero_grad(set_to_none)
 
-    @property
-    def is_in_step(self) -> bool:
-        """Whether the other agents wait for this loop's gradient."""
-        return self.open_step is not None
-
     def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:
         """Report an exception of the script, and wait until the worker has ended."""
         if self.is_in_step and self.batch_ratio > 1 and SIZE_MISMATCH.search(str(error)):
             self._warn(CARRIED_STATE_WARNING)
         self._answer_request(ScriptRaised(error, is_certain_elsewhere))
         self._refuse_requests()
-
-    def drain_requests(self, send: Callable[[WireMessage], None]) -> None:
-        """After the loop has ended, refuse all further requests until the worker ends.
-
-        Raises the error of a worker that failed.
-        """
-        if not self.is_over:
-            send(UserLoopEnded())
-        self._refuse_requests()
-
-    def _refuse_requests(self) -> None:
-        while not self.handoff.is_finished:
-            match self._request:
-                case StepRequest():
-                    self._answer_request(LoopEnded("the loop has ended"))
-                case _:
-                    self._request = self.handoff.answer(False)
-        if isinstance(self._request, EndRequest) and self._request.error is not None:
-            raise self._request.error
-
-    def _batches_at(
-        self, data_epoch: int, positions: Sequence[int], number: int | None = None
-    ) -> StepBatches:
-        """Return the micro-batches at some positions, or filler for step `number` without any."""
-        if self.order is not None and (positions or number is not None):
-            return self.order.step(data_epoch, positions, self._min_samples, number or 0)
-        if positions:
-            return split_step(positions, self.accumulate, self._min_samples)
-        filler = self.order.filler() if self.order else [0] * NUM_FILLER
-        return StepBatches((MicroBatch(filler, scale=0.0),) * self.accumulate)
-
-    def _step_number(self, request: StepRequest) -> int | None:
-        if self.round_plan is None:
-            return None
-        positions = request.positions
-        return positions[0] // self.batch_size if positions else self.round_plan.last_step
-
-    def _new_step(self, data_epoch: int, positions: Sequence[int], number: int | None) -> OpenStep:
-        batches = self._batches_at(data_epoch, positions, number)
-        return OpenStep(data_epoch, batches, self.model, self._parameters)
 
     def _give_batch(self, request: StepRequest) -> Sequence[int]:
         if self.open_step is None:
@@ -697,50 +438,6 @@ class ScriptLoop:
             return False
         return self._following_step() is not None or (step.has_queued and step.num_backward > 0)
 
-    def _following_step(self) -> tuple[int, int | None] | None:
-        """Return the epoch and number of the next step, or None if the iteration ends first."""
-        request, plan = self._request, self.round_plan
-        assert isinstance(request, StepRequest)
-        number, epoch = self._step_number(request), request.data_epoch
-        if request.followed_by == "end of epoch":
-            return None
-        if plan is None or number is None:
-            is_last = max(request.positions, default=-1) + 1 == self.num_positions
-            return None if is_last else (epoch, None)
-        if request.followed_by == "same step":
-            return epoch, number
-        if plan.step_after(number) * self.batch_size < (self.num_positions or 0):
-            return epoch, plan.step_after(number)
-        return (epoch + 1, 0) if epoch + 1 < self.num_epochs else None
-
-    def _give_ahead(self) -> Sequence[int] | None:
-        """Return the first batch of the next step, divided by the shares of the current round.
-
-        All agents do the same, so their parts make up the whole batch even if shares change.
-        """
-        step, plan, ahead = self.open_step, self.round_plan, None
-        assert step is not None
-        assert isinstance(self._request, StepRequest)
-        if following := self._following_step():
-            epoch, number = following
-            stop, own = self.num_positions or 0, self._request.positions
-            behind_own = range(max(own, default=0) + 1, stop)[: len(own)]
-            positions = plan.positions(number or 0, stop) if plan else behind_own
-            ahead = self._new_step(epoch, positions, number)
-            self.num_batches += 1
-        elif len(step.parts) == self.accumulate:
-            self.pace = Pace.AHEAD
-        is_trained = step.num_trained == len(step.parts)
-        self._prefetch = _Prefetch(ahead, plan, step.num_backward if is_trained else None)
-        return ahead.give() if ahead else None
-
-    def _has_passed_over_step(self) -> bool:
-        """Return whether the script has trained on a batch that it seemed to prefetch."""
-        prefetch, step = self._prefetch, self.open_step
-        if self.reads_ahead or step is None or prefetch is None or prefetch.step is None:
-            return False
-        return self.tracer.lag == 0 or prefetch.num_backward not in (None, step.num_backward)
-
     def _end_step(self, answer: float | Exception) -> None:
         """Respond to the worker, and open the next step if the script holds its first batch."""
         prefetch = self._prefetch
@@ -755,7 +452,7 @@ class ScriptLoop:
         if prefetch is not None and isinstance(self._request, StepRequest):
             self._open_prefetched(prefetch, self._request)
 
-    def _open_prefetched(self, prefetch: _Prefetch, request: StepRequest) -> None:
+    def _open_prefetched(self, prefetch: Prefetch, request: StepRequest) -> None:
         if (step := prefetch.step) is None:
             if request.positions and request.data_epoch < self.num_epochs:
                 self._warn(LATE_STEP_WARNING)
@@ -773,15 +470,6 @@ class ScriptLoop:
                 self._warn(STALE_WARNING)
 
     # -- the end of a step ------------------------------------------------------------------------
-
-    def _close_step(self) -> None:
-        if self.open_step is not None:
-            self.open_step.close()
-        self.open_step = self._prefetch = None
-
-    def _answer_request(self, answer: float | Exception) -> None:
-        self._close_step()
-        self._request = self.handoff.answer(answer)
 
     def _skip_step(self) -> None:
         self._num_dropped += 1
@@ -816,10 +504,6 @@ class ScriptLoop:
             "step. Lower the learning rate, or look for broken samples. To compute gradients "
             "without training, use a DataLoader that was not prepared."
         )
-
-    def _is_untouched(self) -> bool:
-        """Return whether no backward pass has run since the last batch was yielded."""
-        return self.open_step is None or self.open_step.is_untouched
 
 
 class SharedOptimizer(OptimizerProxy):

@@ -19,11 +19,12 @@ import torch
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from coterie.agents.user_loop.drawn_batches import UNTRAINED_ERROR, DrawnSamples
-from coterie.agents.user_loop.loop import ScriptLoop, StartWorker
+from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.micro_batches import NUM_FILLER, split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
 from coterie.agents.user_loop.proxies import LoaderProxy
 from coterie.agents.user_loop.read_ahead import SKIPPED_WARNING, Pace
+from coterie.agents.user_loop.thread_handoff import StartWorker
 from coterie.errors import JobError
 from coterie.tasks.loss_weights import script_weight
 from coterie.tasks.passes import Streamed
