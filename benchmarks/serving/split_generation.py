@@ -1,9 +1,14 @@
 """Measure generation on a model that is split over hosts with limited memory and links. Needs root.
 
-speed: One client streams greedy responses from three stages and from one `coterie serve` process
-that has the whole model and no memory limit. Accelerate's disk offload runs on one host with the
-memory limit of a stage, which includes its page cache. The arms take turns, and each may use all
-cores. Tokens per second are counted from the first token to the last.
+whole: One client streams greedy responses from three stages and from one `coterie serve` process
+that has the whole model and no memory limit.
+
+offload: The three stages are compared with Accelerate's disk offload on one host. That host has the
+memory limit of one stage, which includes its page cache. Accelerate computes in the precision of
+the files, and the stages in float32. The result depends on the disk, so its traffic is reported.
+
+In both parts, the arms are warmed up and then take turns, and each may use all cores. Tokens per
+second are counted from the first token to the last. Links have a limited rate but no added latency.
 
 kills: Four agents hold four stages. At a random moment of each sampled response, a random agent
 gets SIGKILL. The response must continue on the other three, and is compared with an undisturbed
@@ -28,11 +33,13 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from itertools import pairwise
+from operator import eq
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.testbed import Bed, Host, testbed
+from benchmarks.testbed.links import why_unshaped
 from benchmarks.testbed.memory import evict_from_page_cache
 from coterie.machine.memory_limit import parse_size
 from coterie.machine.resources import granted_cores
@@ -40,11 +47,12 @@ from coterie.serving.http.access import Access
 from coterie.serving.hub import download
 
 COTERIE = [sys.executable, "-m", "coterie.cli"]
-ALL_CORES = {"OMP_NUM_THREADS": str(max(1, int(granted_cores())))}
+# The spin count is OpenMP's default. Coterie would otherwise choose it by the load at each start.
+ALL_CORES = {"OMP_NUM_THREADS": str(max(1, int(granted_cores()))), "GOMP_SPINCOUNT": "300000"}
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
 PROMPT = "Once upon a time, a lighthouse keeper"  # too short for its prefix to be reused
 SPLIT, WHOLE, OFFLOAD = "three stages", "one process", "Accelerate's disk offload"
-PATIENCE_S = 600
+PATIENCE_S, WARM_UP_TOKENS = 600, 2
 
 
 @dataclass
@@ -52,6 +60,7 @@ class Response:
     times_s: list[float]  # of the request, and of each token
     tokens: list[str] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
+    disk_bytes: int | None = None
 
     @property
     def tokens_per_s(self) -> float:
@@ -114,7 +123,7 @@ class Server:
                     break
                 event = json.loads(line[6:]) if line.startswith(b"data: {") else {}
                 if found := event.get("choices", [{}])[0].get("logprobs"):
-                    response.times_s.append(time.perf_counter())
+                    response.times_s += [time.perf_counter()] * len(found["tokens"])
                     response.tokens += found["tokens"]
                     response.logprobs += found["token_logprobs"]
                     on_token(len(response.tokens))
@@ -124,7 +133,13 @@ class Server:
 def ask(program: subprocess.Popen[str], request: Any = None) -> Any:
     """Send a line of JSON to a program, and return the one with which it responds."""
     print(json.dumps(request), file=program.stdin, flush=True)
-    return json.loads(program.stdout.readline())
+    return read_response(program)
+
+
+def read_response(program: subprocess.Popen[str]) -> Any:
+    if not (line := program.stdout.readline()):
+        raise SystemExit(f"{shlex.join(program.args)} ended with exit code {program.wait()}.")
+    return json.loads(line)
 
 
 def peak_bytes(pid: int) -> int:
@@ -136,34 +151,56 @@ def model_folder(name: str) -> Path:
 
 
 def limited_hosts(names: list[str], args: argparse.Namespace) -> list[Host]:
+    if reason := why_unshaped():
+        raise SystemExit(f"Link rates cannot be limited: {reason}")
     return [Host(name, mbit=args.mbit, memory_bytes=args.memory) for name in names]
+
+
+def start_offload(
+    bed: Bed, model: Path, memory_bytes: int, folder: Path, prompt: list[int]
+) -> Callable[[int], Response]:
+    evict_from_page_cache(model.glob("*.safetensors"))
+    command = [sys.executable, "-m", "benchmarks.serving.peers.disk_offload", str(model)]
+    program = bed.run("offload", [*command, str(memory_bytes), str(folder)], ALL_CORES, **PIPES)
+    if not read_response(program):
+        progress("The model fits within --memory, so Accelerate does not use the disk.")
+    return lambda num_tokens: Response(**ask(program, [prompt, num_tokens]))
+
+
+def take_turns(
+    arms: dict[str, Callable[[int], Response]], args: argparse.Namespace
+) -> Iterator[dict[str, Response]]:
+    for generate in arms.values():
+        generate(WARM_UP_TOKENS)
+    for turn in range(args.repeats):
+        progress(f"turn {turn + 1}")
+        responses = {}
+        for label in list(arms)[:: -1 if turn % 2 else 1]:
+            num_tokens = args.offload_tokens if label == OFFLOAD else args.tokens
+            responses[label] = arms[label](num_tokens)
+            if (num_found := len(responses[label].tokens)) != num_tokens:
+                raise SystemExit(f"The arm {label!r} returned {num_found} of {num_tokens} tokens.")
+        yield responses
 
 
 def measure_speed(args: argparse.Namespace, folder: Path) -> Iterator[Row]:
     model, names = model_folder(args.model), ["a", "b", "c"]
     with testbed([*limited_hosts([*names, "coordinator", "offload"], args), Host("whole")]) as bed:
-        split, agents = Server(bed, "coordinator", model, folder, len(names)), {}
+        split = Server(bed, "coordinator", model, folder, len(names))
+        arms, processes = {SPLIT: split.stream}, {"coordinator": split.process}
         for name in names:
             command = [*COTERIE, *split.join_arguments(name, args.memory)]
-            agents[name] = bed.run(name, command, ALL_CORES, subprocess.DEVNULL)
+            processes[name] = bed.run(name, command, ALL_CORES, subprocess.DEVNULL)
         progress(split.wait_for("The plan is .*"))
-        whole = Server(bed, "whole", model, folder)
-        evict_from_page_cache(model.glob("*.safetensors"))
-        command = [sys.executable, "-m", "benchmarks.serving.peers.disk_offload", str(model)]
-        offload = bed.run("offload", [*command, str(args.memory), str(folder)], ALL_CORES, **PIPES)
-        if not json.loads(offload.stdout.readline()):
-            progress("The model fits within --memory, so Accelerate does not use the disk.")
-        arms = {
-            SPLIT: lambda: split.stream(args.tokens),
-            WHOLE: lambda: whole.stream(args.tokens),
-            OFFLOAD: lambda: Response(ask(offload, [split.prompt, args.offload_tokens])),
-        }
-        for turn in range(args.repeats):
-            progress(f"turn {turn + 1}")
-            responses = {label: arms[label]() for label in list(arms)[:: -1 if turn % 2 else 1]}
+        if "whole" in args.parts:
+            whole = Server(bed, "whole", model, folder)
+            arms[WHOLE], processes[WHOLE] = whole.stream, whole.process
+        if "offload" in args.parts:
+            arms[OFFLOAD] = start_offload(bed, model, args.memory, folder, split.prompt)
+        for responses in take_turns(arms, args):
             yield from speed_rows(responses, split.plans()[-1])
         predicted = {s["agent"]: s["peak_bytes"] / 1e9 for s in split.plans()[-1]["pipelines"][0]}
-        for name, process in {**agents, "coordinator": split.process, WHOLE: whole.process}.items():
+        for name, process in processes.items():
             peaks = {"peak GB": peak_bytes(process.pid) / 1e9}
             peaks["predicted GB with a full KV cache"] = predicted.get(name)
             yield {"table": "memory", "process": name, **peaks}
@@ -180,7 +217,8 @@ def speed_rows(responses: dict[str, Response], plan: Any) -> Iterator[Row]:
             **{"table": "speed", "arm": label, "tokens/s": response.tokens_per_s},
             "first token s": response.times_s[1] - response.times_s[0],
             "speed-up of three stages": split.tokens_per_s / response.tokens_per_s,
-            "same tokens": response.tokens == split.tokens if label == WHOLE else None,
+            "same tokens": None if label == SPLIT else all(map(eq, response.tokens, split.tokens)),
+            "disk GB per token": ratio(response.disk_bytes, 1e9 * len(response.tokens)),
             **(of_plan if label == SPLIT else {}),
         }
 
@@ -225,7 +263,7 @@ def killer(pid: int, position: int, delay_s: float) -> Callable[[int], None]:
 
 
 def main() -> None:
-    parts = {"speed": measure_speed, "kills": measure_kills}
+    parts = {"whole": measure_speed, "offload": measure_speed, "kills": measure_kills}
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
@@ -238,9 +276,9 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=20)
     args = parser.parse_args()
     results = Results(args, [])
-    for part in [] if args.show else args.parts:
+    for measure in [] if args.show else dict.fromkeys(parts[name] for name in args.parts):
         with tempfile.TemporaryDirectory() as folder:
-            results.add(parts[part](args, Path(folder)))
+            results.add(measure(args, Path(folder)))
     for table, title, by in [
         ("speed", "Generation for one client", "arm"),
         ("memory", "Resident memory", "process"),

@@ -31,22 +31,30 @@ class Clock(transformers.generation.BaseStreamer):
 
 def main(folder: str, limit_bytes: str, offload_folder: str) -> None:
     load = transformers.AutoModelForCausalLM.from_pretrained
-    weight_bytes = int(limit_bytes) - psutil.Process().memory_info().rss - WORKING_BYTES
+    tokenizer, process = transformers.AutoTokenizer.from_pretrained(folder), psutil.Process()
+    weight_bytes = int(limit_bytes) - process.memory_info().rss - WORKING_BYTES
     model = load(
         folder, device_map="auto", max_memory={"cpu": weight_bytes}, offload_folder=offload_folder
     )
     print(json.dumps("disk" in getattr(model, "hf_device_map", {}).values()), flush=True)
     for prompt, num_tokens in map(json.loads, sys.stdin):
         tokens, clock = torch.tensor([prompt]), Clock()
-        model.generate(
+        before_bytes = process.io_counters().read_bytes
+        (output,) = model.generate(
             tokens,
             attention_mask=torch.ones_like(tokens),
             do_sample=False,
             max_new_tokens=num_tokens,
             eos_token_id=None,
+            suppress_tokens=tokenizer.all_special_ids,
             streamer=clock,
         )
-        print(json.dumps(clock.times_s), flush=True)
+        response = {
+            "times_s": clock.times_s,
+            "tokens": [tokenizer.decode(token) for token in output[len(prompt) :]],
+            "disk_bytes": process.io_counters().read_bytes - before_bytes,
+        }
+        print(json.dumps(response), flush=True)
 
 
 if __name__ == "__main__":
