@@ -1,4 +1,5 @@
 import itertools
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -100,3 +101,27 @@ def test_more_stages_than_blocks_are_refused():
 
 def test_a_whole_model_needs_more_than_its_files():
     assert [fits_whole(MODEL, LORA, gb * 10**9) for gb in (5, 16)] == [False, True]
+
+
+@pytest.mark.parametrize("work", [LORA, CHAT, replace(LORA, trains_all=True)])
+def test_the_reasons_name_the_memory_that_one_agent_would_need(work):
+    each_gb = 16 if getattr(work, "trains_all", False) else 2
+    reasons = " ".join(plan_split(MODEL, work, machines(*[each_gb] * 3)).reasons)
+    (needed_gb,) = map(float, re.findall(r"whole model, which needs ([\d.]+) GB", reasons))
+    assert shape(plan_split(MODEL, work, machines(1.01 * needed_gb))) == (1, 1)
+    with pytest.raises(NotEnoughMemory):
+        plan_split(MODEL, work, machines(0.99 * needed_gb))
+
+
+@pytest.mark.parametrize(
+    ("memory_gb", "advice"),
+    [
+        (2.0, r"Add an agent, .* --bits 8"),
+        (1.5, r"Add an agent, .* --bits 4"),
+        (1.0, r"Add an agent, or give each agent \S+ GB more"),
+        (0.5, r"Add an agent with more memory, or give each agent \S+ GB more"),
+    ],
+)
+def test_a_shortage_names_only_remedies_that_can_work(memory_gb, advice):
+    with pytest.raises(NotEnoughMemory, match=rf"{advice}\.$"):
+        plan_split(MODEL, CHAT, machines(memory_gb, memory_gb))

@@ -74,6 +74,25 @@ def test_a_batch_can_be_smaller_than_the_number_of_agents(tmp_path, monkeypatch)
     assert_same(split, train(tmp_path, POINTS, **keys))
 
 
+def test_a_run_says_how_many_machines_it_waits_for(tmp_path, monkeypatch):
+    agents, seen = use_threads(monkeypatch), []
+
+    def join_when_asked(event):
+        if event["kind"] == "waiting":
+            seen.append(event["text"])
+            if not event["over"]:
+                agents.loop.call_soon_threadsafe(agents.add, f"remote-{len(seen)}")
+
+    wanted = {"local": 1, "remote": 2, "join_timeout_s": 20}
+    job = job_of({**POINTS, "blocks": "."}, agents=wanted, until={"steps": 1})
+    assert launch(job, tmp_path, None, join_when_asked).exit_code == 0
+    assert seen == [
+        "Waiting for machines to join. The run has 1 of its 3 agents.",
+        "Waiting for machines to join. The run has 2 of its 3 agents.",
+        "All agents have joined.",
+    ]
+
+
 def test_the_printed_code_loads_tied_weights(tmp_path, monkeypatch):
     use_threads(monkeypatch)
     monkeypatch.syspath_prepend(Path(__file__).parent)

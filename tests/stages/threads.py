@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -26,7 +27,7 @@ class Threads:
 
     @asynccontextmanager
     async def open_pool(self, settings, on_change):
-        self.pool = AgentPool()
+        self.pool, self.loop = AgentPool(), asyncio.get_running_loop()
         self.context = StageContext(root=settings.root, offer=settings.full_offer(""))
         settings.on_listen("127.0.0.1:0", None)
         for name in settings.local_names:

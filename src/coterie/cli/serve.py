@@ -104,7 +104,7 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
 
         serve_on_ray(session, source)
     elif needs_agents(options, source):
-        serve_on_agents(session, source, invite(session, source))
+        serve_on_agents(session, source, invite(session, source, "stages"))
     elif options.num_stages != 1:
         serve_in_stages(session, source)
     elif options.replicas > 1 or options.listen:
@@ -172,7 +172,7 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
         )
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
-    invitation = invite(session, source)
+    invitation = invite(session, source, "replicas")
     service = ReplicaService(command, options.replicas, session.report, session.tell, invitation)
     run_front(session, options.name or source.name, service.open)
 
@@ -210,7 +210,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
     yield f"--runs={runs}"
 
 
-def invite(session: ServeSession, source: sources.Source) -> Invitation | None:
+def invite(session: ServeSession, source: sources.Source, role: str) -> Invitation | None:
     """Return the invitation that lets other machines join, or None without `--listen`."""
     from coterie.serving.replicas.invitation import Invitation
 
@@ -228,7 +228,7 @@ def invite(session: ServeSession, source: sources.Source) -> Invitation | None:
         who = "Only processes on this machine" if is_loopback else "Other machines"
         code_option = " --accept-code" if options.ship else ""
         lines = [
-            f"{who} can join as replicas at any time with:",
+            f"{who} can join as {role} at any time with:",
             f"  coterie join {endpoint} --key {shlex.quote(key.text())}{code_option}",
             "Keep the key secret. Anyone who has it can join.",
         ]
@@ -245,7 +245,7 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     from coterie.serving.stages.service import StageService, StageSettings
     from coterie.stages.open_pool import PoolSettings
 
-    options, invitation = session.options, invite(session, source)
+    options, invitation = session.options, invite(session, source, "stages")
     named = replace(source, name=options.name or source.name)
     outline = Outline.open(named, options.model, options.use_keys)
     outline.check_stages(options.num_stages or 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -107,15 +108,26 @@ class _Supervisor:
     async def _wait_for_agents(self, pool: AgentPool) -> None:
         agents = self._job.agents
         assert agents.num_requested is not None
+        if len(pool.agents) >= agents.num_requested:
+            return
+        began_s = time.monotonic()
         try:
             async with asyncio.timeout(agents.join_timeout_s):
-                await pool.wait_for(agents.num_requested)
+                while (num_joined := len(pool.agents)) < agents.num_requested:
+                    count = f"The run has {num_joined} of its {agents.num_requested} agents."
+                    self._log_waiting(f"Waiting for machines to join. {count}", began_s)
+                    await pool.wait_for(num_joined + 1)
         except TimeoutError:
             raise JobError(
                 f"Only {len(pool.agents)} of {agents.num_requested} agents joined within "
                 f"{agents.join_timeout_s:g} s. Start the others with `coterie join`, or raise "
                 "`agents.join_timeout_s`."
             ) from None
+        self._log_waiting("All agents have joined.", began_s, is_over=True)
+
+    def _log_waiting(self, text: str, began_s: float, is_over: bool = False) -> None:
+        seconds = time.monotonic() - began_s
+        self._run.log(events.Waiting(members=[], over=is_over, seconds=seconds, text=text))
 
     def _on_change(self, name: str, state: str, reason: str) -> None:
         event = events.Agent(member=name, state=state, reason=reason or events.OPTIONAL)

@@ -75,7 +75,8 @@ def plan_split(
             f"{num_stages} stages. Choose fewer stages."
         )
     num_stages = num_stages and min(num_stages, len(machines))
-    plans = list(_Search(size, work).plans(machines, num_stages, previous))
+    search = _Search(size, work)
+    plans = list(search.plans(machines, num_stages, previous))
     if not plans:
         raise _shortage(size, work, machines, num_stages)
     best = max(plans, key=lambda plan: plan.tokens_per_s / MIN_GAIN_PER_AGENT ** len(plan.stages))
@@ -86,7 +87,9 @@ def plan_split(
         )
         if fits and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s:
             return previous
-    return replace(best, reasons=explain_split(best, plans, size, machines, bool(num_stages)))
+    whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
+    reasons = explain_split(best, plans, whole_bytes, machines, bool(num_stages))
+    return replace(best, reasons=reasons)
 
 
 def _shortage(
@@ -105,10 +108,25 @@ def _shortage(
     extras = range(0, upper_bytes + 1, SHORTAGE_STEP_BYTES)
     extra_bytes = extras[bisect.bisect_left(extras, True, key=fits)]
     missing_bytes = extra_bytes * (num_stages or len(known))
-    text = describe_shortage(work, len(machines), missing_bytes, extra_bytes, num_stages)
+    are_too_small = not any(map(_Search(size, work).holds_ends, known))
+    bits = _fitting_bits(size, work, known, num_stages)
+    text = describe_shortage(
+        work, len(machines), missing_bytes, extra_bytes, num_stages, bits, are_too_small
+    )
     if isinstance(work, Training) and (length := _fitting_length(size, work, known, num_stages)):
         text += f" The model also fits with shorter examples: --max-length {length}"
     return NotEnoughMemory(text, missing_bytes)
+
+
+def _fitting_bits(
+    size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
+) -> int:
+    """Return the highest precision of quantised weights that fits, or 0 if none does."""
+    for bits in (8, 4):
+        search = _Search(size, replace(work, bits=bits))
+        if any(search.plans(machines, num_stages, None, max_replicas=1)):
+            return bits
+    return 0
 
 
 def _fitting_length(
@@ -172,6 +190,14 @@ class _Search:
         )
         for num_tokens in sizes:
             yield from filter(None, (self._plan(layout, num_tokens) for layout in layouts))
+
+    def whole_bytes(self, machine: StageMachine) -> float:
+        """Return the least memory with which a machine could hold all layers."""
+        return SAFETY_FACTOR * float(self._costs(machine, 0, 1).peak_bytes_MSS[:, 0, -1].min())
+
+    def holds_ends(self, machine: StageMachine) -> bool:
+        """Return whether a machine can hold the embeddings and the head, which are never split."""
+        return math.isfinite(self._costs(machine, 0, 1).seconds_SS[-1, -1])
 
     def _compute_costs(self, machine: StageMachine, num_later: int, num_tokens: int) -> StageCosts:
         num_in_flight = 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from coterie.errors import format_size
-from coterie.model_split import ModelSize, PlannedStage, SplitPlan, StageMachine, Training
+from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.memory import Work
 
 
@@ -21,7 +21,7 @@ def describe_layout(plan: SplitPlan) -> str:
 def explain_split(
     best: SplitPlan,
     plans: Sequence[SplitPlan],
-    size: ModelSize,
+    whole_bytes: float,
     machines: Sequence[StageMachine],
     is_forced: bool,
 ) -> tuple[str, ...]:
@@ -31,8 +31,8 @@ def explain_split(
     if is_forced:
         reasons.append("The number of stages was given.")
     elif all(len(plan.pipelines[0]) > 1 for plan in plans):
-        stored = format_size(size.params * size.stored_bits / 8, "GB")
-        reasons.append(f"No agent has the memory for the whole model, whose files take {stored}.")
+        needed = format_size(whole_bytes, "GB")
+        reasons.append(f"No agent has the memory for the whole model, which needs {needed}.")
     reasons += _alternatives(best, plans)
     reasons += [_describe_stage(stage, unused.pop(stage.agent)) for stage in best.stages]
     if unused:
@@ -75,18 +75,25 @@ def _number(value: float) -> str:
 
 
 def describe_shortage(
-    work: Work, num_agents: int, missing_bytes: int, extra_bytes: int, num_stages: int | None
+    work: Work,
+    num_agents: int,
+    missing_bytes: int,
+    extra_bytes: int,
+    num_stages: int | None,
+    fitting_bits: int,
+    are_too_small: bool,
 ) -> str:
     """Say how much memory is missing, in total and on each agent, and what would help."""
     missing = f"{format_size(missing_bytes, 'GB')} of memory is missing"
     if not num_agents:
         return f"No agent is connected, so {missing}. Add an agent."
-    remedies = ["Use more agents and --stages" if num_stages else "Add an agent"]
+    more = "Use more agents and --stages" if num_stages else "Add an agent"
+    remedies = ["Add an agent with more memory" if are_too_small else more]
     remedies.append(f"give each agent {format_size(extra_bytes, 'GB')} more")
     if isinstance(work, Training) and work.trains_all:
         remedies.append("train a LoRA adapter instead of all weights")
-    elif work.bits != 4:
-        remedies.append(f"quantise the weights with --bits {4 if work.bits == 8 else 8}")
+    elif fitting_bits:
+        remedies.append(f"quantise the weights with --bits {fitting_bits}")
     agents = "one agent" if num_agents == 1 else f"{num_agents} agents"
     advice = f"{', '.join(remedies[:-1])}, or {remedies[-1]}"
     return f"The model does not fit on {agents}: {missing}. {advice}."
