@@ -42,6 +42,8 @@ FEATURES = {
     "plateau": {"scheduler": "torch.optim.lr_scheduler:ReduceLROnPlateau"},
     "script": KINDS["script"],
     "precision": {"task": LanguageModelSpec(model="base", train="chats.jsonl")},
+    "exact": {"exact": True},
+    "ranks": {"ranks": 2},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},
     "strategy": {"strategy": "all-reduce"},

@@ -1,5 +1,6 @@
 """`exact` limits the strategies, and a run without it says when it is approximate."""
 
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch, script_job
 from coterie.planner.exact import approximation_notice
 from coterie.sync.parser import parse
+from tests.support.coordinator_harness import SCRIPT_JOB
 
 
 @pytest.mark.parametrize("exact", [False, True])
@@ -36,3 +38,15 @@ def test_an_approximate_strategy_is_refused_before_the_run(tmp_path, strategy):
     with pytest.raises(JobError, match="does not equal training on one machine"):
         launch(job, tmp_path, None, print)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_exact"), [(4e3, True), (100.0, False)])
+def test_a_script_stays_exact_unless_an_approximation_gains_much(harness, bytes_per_s, is_exact):
+    h = harness(**{**SCRIPT_JOB, "strategy": "auto"})
+    h.default_sample_s, h.num_train, h.num_script_epochs = 0.005, 3_200, 100
+    h.bytes_per_s = dict.fromkeys(map(frozenset, combinations(h.names, 2)), bytes_per_s)
+    h.run_until_training()
+    decision = h.run.planning.decisions[0]
+    assert (decision.chosen.strategy == "chain(Reduce())") == is_exact
+    assert any("for a script only if" in each for each in decision.reasons) == is_exact
+    assert not decision.reasons[0].startswith("As requested")

@@ -1,17 +1,22 @@
-"""Decides whether a strategy equals training on one machine, and says why if it does not."""
+"""Chooses strategies that equal training on one machine, and says when a strategy does not."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from coterie.errors import JobError
 from coterie.planner.candidates import candidate_strategies
+from coterie.planner.decide import AS_REQUESTED, decide
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Pipeline
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import Every
-from coterie.world import World
+from coterie.types import Layout
+from coterie.world import Decision, World
 
 PLAIN_MEANS = (Reduce(), Reduce(transport="server"))
+MIN_SCRIPT_GAIN = 0.5  # relative goodput for which `auto` changes how a script optimises
 
 
 def is_exact(strategy: Strategy) -> bool:
@@ -22,6 +27,32 @@ def is_exact(strategy: Strategy) -> bool:
 def exact_strategies(world: World) -> tuple[Strategy, ...]:
     """List the exact strategies among those that `auto` considers."""
     return tuple(filter(is_exact, candidate_strategies(world)))
+
+
+def decide_exactly(world: World, layout: Layout, number: int, cause: str) -> Decision:
+    """Choose the best option that equals training on one machine."""
+    decision = decide(world, layout, number, cause, exact_strategies(world))
+    first = decision.reasons[0].replace(AS_REQUESTED, "To stay exact, ")
+    return replace(decision, reasons=(first, *decision.reasons[1:]))
+
+
+def prefer_exact(best: Decision, layout: Layout) -> Decision:
+    """Replace a script's plan with an exact one, unless that would be much slower.
+
+    A script's steps, schedule and early stopping were tuned on one machine. It does not train for
+    longer to make up for an approximate strategy, and so it would end with a worse model.
+    """
+    exact = decide_exactly(best.world, layout, best.number, best.cause)
+    gain = best.chosen.goodput_per_s / exact.chosen.goodput_per_s - 1
+    if gain >= MIN_SCRIPT_GAIN:
+        return best
+    if gain <= 0:
+        return exact
+    reason = (
+        f"{best.chosen.strategy} is predicted to gain {gain:.0%}, but `auto` uses an approximate "
+        f"strategy for a script only if it gains at least {MIN_SCRIPT_GAIN:.0%}."
+    )
+    return replace(exact, reasons=(*exact.reasons, reason))
 
 
 def check_exact(strategy: Strategy) -> None:

@@ -36,7 +36,7 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
-from coterie.planner.exact import approximation_notice, exact_strategies
+from coterie.planner.exact import approximation_notice, decide_exactly, prefer_exact
 from coterie.runs import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
@@ -121,7 +121,12 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
         first = kept.reasons[0].replace(choices.AS_REQUESTED, "As first planned, ")
         return replace(kept, reasons=(first, *kept.reasons[1:]))
     must_wait = run.has_begun or _needs_common_rounds(run)
-    return choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
+    if run.job.exact:
+        _check_allows_exact(run)
+        return decide_exactly(world, run.layout, number, cause)
+    best = choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
+    is_still_exact = not (run.planning.is_approximate or _optimizer_needs(run)[0])
+    return prefer_exact(best, run.layout) if run.job.script and is_still_exact else best
 
 
 def _needs_common_rounds(run: Run) -> bool:
@@ -160,6 +165,14 @@ def apply_trial_results(measurements: Measurements, decision: Decision, now_s: f
     return replace(decision, chosen=best, rejected=(chosen, *others), reasons=reasons)
 
 
+def _check_allows_exact(run: Run) -> None:
+    if _optimizer_needs(run)[0]:
+        raise StrategyError(
+            "This optimizer or algorithm takes its own steps on each agent, which does not equal "
+            "training on one machine. Remove `exact`."
+        )
+
+
 def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     """Return the strategies that the job and its optimizer allow, or None if they allow all.
 
@@ -167,13 +180,6 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     rate cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
-    if run.job.exact and needs_local_steps:
-        raise StrategyError(
-            "This optimizer or algorithm takes its own steps on each agent, which does not equal "
-            "training on one machine. Remove `exact`."
-        )
-    if run.job.exact:
-        return exact_strategies(run.world)
     if _counts_steps(run):
         return list(filter(has_equal_steps, candidate_strategies(run.world)))
     if not (needs_local_steps or forbids_momentum):
