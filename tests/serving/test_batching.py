@@ -10,8 +10,9 @@ import numpy as np
 import pytest
 
 from coterie.data.arrays import TensorSpec
+from coterie.machine.watchdog import MIN_BUSY_S, Watchdog
 from coterie.serving import batching
-from coterie.serving.batching import MIN_BUSY_S, Batcher, Overloaded, Watchdog
+from coterie.serving.batching import Batcher, Overloaded
 from coterie.serving.figures import ServingFigures
 from tests.support.asgi import SumModel
 

@@ -7,10 +7,10 @@ import torch
 
 from coterie.errors import JobError
 from coterie.machine.memory_limit import parse_size
-from coterie.stages import measure
+from coterie.stages import measure, worker
 from coterie.stages.measure import AgentReport, describe_machine
 from coterie.stages.open_pool import PoolSettings, open_pool
-from coterie.stages.pool import AgentPool, StageFailed, in_process_agent
+from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed, in_process_agent
 from coterie.stages.wire import Message
 from coterie.stages.worker import command
 from coterie.transport.data.calls import CallLost
@@ -61,6 +61,24 @@ def test_urgent_commands_run_first_and_cancelled_ones_never():
 
     asyncio.run(run())
     assert recorder.order == [*"adbc"]
+
+
+def test_a_blocked_command_counts_as_hung_and_an_idle_agent_does_not(monkeypatch):
+    monkeypatch.setattr(worker, "CHECK_S", 0)  # Each check still counts as a second.
+    recorder = Recorder()
+    stage = worker.StageWorker({"r": lambda _: recorder}, worker.StageContext())
+
+    async def run():
+        hung = asyncio.create_task(stage.wait_until_hung())
+        for _ in range(3 * int(worker.MIN_SILENCE_S)):
+            await asyncio.sleep(0)
+        assert not hung.done()
+        hung.add_done_callback(lambda _: recorder.gate.set())
+        await RemoteAgent("a", stage.respond).call("r.note", Message({"name": "blocked"}))
+        await hung
+
+    asyncio.run(run())
+    assert recorder.order == ["blocked"]
 
 
 @pytest.mark.parametrize("name", ["r.private", "r.__init__", "other.note"])

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coterie.errors import EXIT_FAILED
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_import import import_torch
@@ -48,9 +49,16 @@ def run_stage_agent(
     )
     worker = StageWorker({n: partial(_create, path) for n, path in SERVICES.items()}, context)
 
+    async def exit_when_hung() -> None:
+        await worker.wait_until_hung()
+        print(f"{name} is leaving because its stage hangs.", file=sys.stderr, flush=True)
+        os._exit(EXIT_FAILED)  # A normal exit would wait for the thread that hangs.
+
     async def run() -> None:
+        watching = asyncio.create_task(exit_when_hung())
         about = [str(os.getpid()).encode()]
         await CallAnswerer(offer["address"], key, name, about, forwarder).run(worker.respond)
+        watching.cancel()
 
     asyncio.run(run())
     return "the coordinator has ended"

@@ -12,16 +12,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.batching import (
-    CHECK_S,
     HANGS,
     MIN_SILENCE_S,
     SILENT_WAITS,
     Overloaded,
     Stalled,
     Unavailable,
-    Watchdog,
-    cpu_clock,
 )
 from coterie.serving.generation.engine_thread import EngineThread
 from coterie.serving.generation.request import Output, Request

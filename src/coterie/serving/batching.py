@@ -16,7 +16,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any
 
@@ -24,15 +24,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import CoterieError, JobError
+from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.figures import ServingFigures
 from coterie.serving.model import Arrays, ServedModel, batching_of, has_steady_cost
 from coterie.serving.rows import Outputs, batch_axes, join_outputs, split_outputs
 
-CHECK_S = 1.0
 MIN_SILENCE_S = 10.0
-SILENT_FACTOR = 10  # times the expected duration of a call
-MIN_BUSY_S, BUSY_FACTOR = 600.0, 100  # limits for a call that uses the CPU, such as an endless loop
-MIN_CPU_S = 0.002  # A thread that uses less between two checks is only polling.
 _LOGGER = logging.getLogger("coterie.serving")
 
 SILENT_WAITS = 3  # A model may be silent for this many times `max_wait_s`.
@@ -42,60 +39,6 @@ HANGS = (
     "The model hangs, so the health checks fail until it returns. If it is only slow, start the "
     "server with a larger --max-wait-s."
 )
-
-
-@dataclass
-class Watchdog:
-    """Watches the calls of a model. The model's thread calls `begin` and `end`.
-
-    Time is counted in checks, so a pause of the whole process does not count as silence.
-    """
-
-    min_silence_s: float
-    read_cpu_s: Callable[[], float]  # the CPU time of the model's thread
-    longest_s: float = 0.0  # the longest completed call
-    is_overdue: bool = field(default=False, init=False)  # far slower than usual, perhaps working
-    is_hung: bool = field(default=False, init=False)
-    _longest_size: int = 1
-    # The size of the call, in a tuple whose identity tells calls apart.
-    _call: tuple[int] | None = None
-    _checked: tuple[int] | None = None
-    _cpu_s: float = 0.0
-    _running_s: float = 0.0
-    _silent_s: float = 0.0
-
-    def begin(self, size: int) -> None:
-        """Record the start of a call whose inputs have `size` values."""
-        self._call = (size,)
-
-    def end(self, seconds: float) -> None:
-        """Record that the call has returned or raised."""
-        if self._call is not None and seconds > self.longest_s:
-            self.longest_s, self._longest_size = seconds, max(1, self._call[0])
-        self._call = None
-
-    def check(self) -> None:
-        """Update `is_overdue` and `is_hung`. Call it once every CHECK_S."""
-        call, cpu_s = self._call, self.read_cpu_s()
-        if call is None or call is not self._checked:
-            self._running_s = self._silent_s = 0.0
-        else:
-            self._running_s += CHECK_S
-            self._silent_s = 0.0 if cpu_s - self._cpu_s >= MIN_CPU_S else self._silent_s + CHECK_S
-        self._checked, self._cpu_s = call, cpu_s
-        expected_s = self.longest_s * max(1.0, call[0] / self._longest_size) if call else 0.0
-        max_silence_s = max(self.min_silence_s, SILENT_FACTOR * expected_s)
-        max_busy_s = max(MIN_BUSY_S, BUSY_FACTOR * expected_s, max_silence_s)
-        self.is_overdue = self._running_s >= max_silence_s
-        self.is_hung = self._silent_s >= max_silence_s or self._running_s >= max_busy_s
-
-
-def cpu_clock(thread_id: int) -> Callable[[], float]:
-    """Return a clock of a thread's CPU time, or of the process's where threads have none."""
-    if not hasattr(time, "pthread_getcpuclockid"):
-        return time.process_time
-    clock = time.pthread_getcpuclockid(thread_id)
-    return lambda: time.clock_gettime(clock)
 
 
 class Unavailable(CoterieError):

@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import json
 import logging
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -23,12 +24,14 @@ import torch
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
+from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.stages.wire import Message
 
 _LOGGER = logging.getLogger("coterie.stages")
 
 Method = TypeVar("Method", bound=Callable[..., Message | None])
 CREATE = "create_service"
+MIN_SILENCE_S = 300.0  # A command may wait for a slow disk or a stalled download.
 
 
 @dataclass(frozen=True)
@@ -65,6 +68,14 @@ class StageWorker:
         self._thread = ThreadPoolExecutor(
             1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
         )
+        thread_id = self._thread.submit(threading.get_ident).result()
+        self._watchdog = Watchdog(MIN_SILENCE_S, cpu_clock(thread_id))
+
+    async def wait_until_hung(self) -> None:
+        """Return once a command has used no CPU time for minutes, which the connection hides."""
+        while not self._watchdog.is_silent:
+            await asyncio.sleep(CHECK_S)
+            self._watchdog.check()
 
     async def respond(self, frames: Sequence[Any]) -> list[Any]:
         """Run a command. The first frame of the response describes its error, or is empty."""
@@ -79,13 +90,15 @@ class StageWorker:
         if not response.set_running_or_notify_cancel():
             return
         began_s = time.perf_counter()
+        self._watchdog.begin(1)
         try:
             result = [b"", *(self._run(name, Message.from_frames(frames)) or Message()).frames()]
         except BaseException as error:  # The coordinator would otherwise wait forever.
             if not isinstance(error, CoterieError):
                 _LOGGER.exception("The command %s failed.", name)
             result = [json.dumps([quoted(error), is_out_of_memory(error)]).encode()]
-        if rest_s := self._context.duty.rest_s(time.perf_counter() - began_s):
+        self._watchdog.end(busy_s := time.perf_counter() - began_s)
+        if rest_s := self._context.duty.rest_s(busy_s):
             time.sleep(rest_s)
         response.set_result(result)
 
