@@ -130,13 +130,13 @@ def assert_as_alone(train, agents):
 
 
 @pytest.mark.parametrize("train", SCRIPTS)
-@pytest.mark.parametrize("when", [(3,), (8,), (8, offer(1, 2))])
+@pytest.mark.parametrize("when", [(1,), (3,), (8,), (8, offer(1, 2))])
 def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
     assert_as_alone(train, late_start(train, *when))
 
 
 @pytest.mark.parametrize("train", REWINDABLE)
-@pytest.mark.parametrize("at", [1, 8, 15])
+@pytest.mark.parametrize("at", [0, 1, 8, 15])
 def test_an_interrupted_step_counts_once(train, at):
     assert_as_alone(train, failure(train, at))
 

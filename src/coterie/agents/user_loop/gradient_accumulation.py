@@ -99,14 +99,16 @@ class AccumulatingLoader(LoaderProxy):
             self._advance()
         elif is_untraced and is_all_fetched and self._pace is Pace.AHEAD:
             warnings.warn(MERGED_WARNING, stacklevel=3)
-            self._pace, clips = Pace.ONE_BY_ONE, self.clips
-            self._begin_all()
-            self.clips = clips
+            self._stop_queueing()
         elif self._pace is Pace.UNKNOWN and self._waiting and self._is_trained:
             self._pace = Pace.AHEAD
         elif self._pace is Pace.UNKNOWN:
-            self._pace = Pace.ONE_BY_ONE
-            self._begin_all()
+            self._stop_queueing()
+
+    def _stop_queueing(self) -> None:
+        self._pace, clips = Pace.ONE_BY_ONE, self.clips
+        self._begin_all()
+        self.clips = clips
 
     def __iter__(self) -> Iterator[Any]:
         end, is_skipping = object(), False

@@ -6,6 +6,7 @@ copy of the weights, or a number with "best" in its name, once it has changed.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from numbers import Real
@@ -117,6 +118,25 @@ class ObservedState:
             self._results[key] = value
             self._first_values.pop(key, None)
         return missing
+
+    def keep_first_results(self) -> None:
+        """Treat all results as changed if the first step is repeated, when none has changed yet."""
+        if self._num_steps == 1:
+            self._first_values = dict.fromkeys(self._first_values, math.nan)
+
+    def rewind_first_step(self, variables: ScriptVariables) -> list[Key]:
+        """Set back the integers that a repeated first step has advanced. Return loop indices."""
+        indices = []
+        for key, counter in self.counters.items():
+            variable = None if counter.stride else variables.get(key)
+            if variable is None or type(variable.value) is not int:
+                continue
+            if variable.value - counter.value in (1, self._accumulate):
+                if counter.is_loop_index:
+                    indices.append(key)
+                else:
+                    variable.assign(counter.value)
+        return indices
 
     def load_counters(
         self, variables: ScriptVariables, counters: Mapping[Key, StepCounter]

@@ -210,7 +210,7 @@ class LoopState(ScriptState):
         self.has_missed_steps, self._pending = True, None
         self._epoch_values |= state.get("epoch_values", {})
         self._num_edits = Counter(state.get("edits", ()))
-        has_counters = any(each["stride"] for _, each in state.get("counters", ()))
+        has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
         if (step := state.get("step")) and (has_state or any(step["agreed"])):
@@ -239,6 +239,7 @@ class LoopState(ScriptState):
         """Undo what the script does between the interrupted step and its repetition."""
         restore_buffers(self._shared_norms, self._saved_statistics)
         if self._position == IN_STEP and self._pending is None:
+            self._observed.keep_first_results()
             self._pending = state = copy_to_cpu(self.state_dict()) | {"position": IN_REPEATED_STEP}
             self._load_step(state)
 
@@ -267,8 +268,8 @@ class LoopState(ScriptState):
         for key in self._observed.load_counters(variables, counters):
             if counters[key].scope == "run" or self._sets_rate_in_epochs:
                 self._warn_of(key)
-            elif is_repeated and counters[key].is_loop_index and not self._is_renumbered:
-                self._warn(REPEATED_INDEX_WARNING.format(name=key[-1]))
+            elif is_repeated and counters[key].is_loop_index:
+                self._warn_of_index(key)
         if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
             self._registered.load_state_dict(state["registered"])
             self._observed.load_results(variables, state["results"])
@@ -282,6 +283,9 @@ class LoopState(ScriptState):
         state, self._pending = self._pending, None
         assert state is not None
         results = state["results"]
+        if state["position"] == IN_REPEATED_STEP:
+            for key in self._observed.rewind_first_step(variables):
+                self._warn_of_index(key)
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
             results = [each for each in results if each[0] not in state["reassigned"]]
         else:
@@ -294,10 +298,10 @@ class LoopState(ScriptState):
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
 
-    @property
-    def _is_renumbered(self) -> bool:
-        """Whether an adapter corrects the index of `enumerate(loader)`."""
-        return self._loop.order is not None and self._loop.order.keeps_plain_batches
+    def _warn_of_index(self, key: Key) -> None:
+        order = self._loop.order
+        if order is None or not order.keeps_plain_batches:  # the DDP adapter corrects the index
+            self._warn(REPEATED_INDEX_WARNING.format(name=key[-1]))
 
     @property
     def _sets_rate_in_epochs(self) -> bool:
