@@ -89,7 +89,8 @@ class Runs:
         return finished.result()
 
     def events(self) -> list[dict[str, Any]]:
-        return read(max(self.desk.runs.glob("*/events.jsonl"), key=os.path.getmtime))
+        logs = [*self.desk.runs.glob("*/events.jsonl")]  # a refused run leaves no folder
+        return read(max(logs, key=os.path.getmtime)) if logs else []
 
     def weight_difference(self) -> float:
         plain, shared = (load_file(out / "model.safetensors") for out in (self.plain, self.shared))

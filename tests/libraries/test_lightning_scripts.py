@@ -5,6 +5,7 @@ import csv
 import pytest
 import torch
 
+from coterie.agents.user_loop.group_agent import GroupAgent
 from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal
 from tests.support.unchanged_runs import UnchangedRuns
@@ -105,6 +106,7 @@ def test_unsupported_features_are_refused_before_training(tmp_path, monkeypatch,
 
 def test_a_second_fit_is_refused(tmp_path, monkeypatch):
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
     text = "for _ in range(2): fit(max_steps=1, enable_checkpointing=False)"
     reason = run_fit(tmp_path, monkeypatch, text, orders)
     assert refusal("lightning/second-fit") in f"{reason} {orders.sent}"

@@ -137,7 +137,7 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
         pytest.param(
             TRAINER,
             {},
-            "--strategy=chain(DyLU(2), Reduce(), Outer(1.0))",
+            "--strategy=dylu(2)",
             refusal("counted-steps/strategy"),
             marks=long,
         ),
@@ -159,5 +159,5 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
 def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):
     finished = runs.together(script, options, flag)
     assert finished.code != 0
-    assert message in str(runs.events())
+    assert message in " ".join(f"{finished.err} {runs.events()}".split())
     assert "committed" not in {event["kind"] for event in runs.events()}
