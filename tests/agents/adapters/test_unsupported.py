@@ -90,7 +90,7 @@ for x in DataLoader(data, 2, sampler=sampler): pass"""
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        ("(model(x).tanh() @ model(x).T).mean()", "relates the samples"),
+        ("(model(x) @ model(x).T).mean()", "relates the samples"),
         ("model(x).sum() / 17", "not a mean or a sum"),
         ("model(x).mean(); print(loss / len(sampler))", "its sampler at train.py:8"),
     ],

@@ -186,7 +186,8 @@ def compares_samples(loss: Tensor, num_samples: int) -> bool:
         inputs = [child for child, _ in node.next_functions if child is not None]
         if type(node).__name__.startswith("MmBackward") and len(inputs) == 2:
             left, right = (saved_by(node, f"{side}_sym_sizes", (0, 0)) for side in ("self", "mat2"))
-            if {left[0], right[1]} <= sizes and all(map(depends_on_samples, inputs)):
+            have_samples = (depends_on_samples(each, includes_node=True) for each in inputs)
+            if {left[0], right[1]} <= sizes and all(have_samples):
                 return True
         waiting += set(inputs) - seen
         seen.update(inputs)

@@ -244,9 +244,9 @@ def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
     return has_all and weights.is_floating_point() and abs(float(weights.sum()) - 1) < 1e-3
 
 
-def depends_on_samples(node: Any) -> bool:
+def depends_on_samples(node: Any, includes_node: bool = False) -> bool:
     """Return whether a term depends on samples, unlike a penalty on the parameters."""
-    waiting, seen = _children(node), set[Any]()
+    waiting, seen = [node] if includes_node else _children(node), set[Any]()
     num_parameters, num_constants, has_products = 0, 0, False
     while waiting:
         below = waiting.pop()
