@@ -223,10 +223,23 @@ def speed_rows(responses: dict[str, Response], plan: Any) -> Iterator[Row]:
         }
 
 
+def first_blocks(model: Path, num_blocks: int, folder: Path) -> Path:
+    """Save a shorter copy of a model, because loading weights takes most of each kill's time."""
+    import transformers
+
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    load(model, num_hidden_layers=num_blocks).save_pretrained(folder)
+    transformers.AutoTokenizer.from_pretrained(model).save_pretrained(folder)
+    return folder
+
+
 def measure_kills(args: argparse.Namespace, folder: Path) -> Iterator[Row]:
     names, chance = ["a", "b", "c", "d"], random.Random(0)
+    model = model_folder(args.kill_model)
+    if args.kill_blocks:
+        model = first_blocks(model, args.kill_blocks, folder / "model")
     with testbed(limited_hosts([*names, "coordinator"], args)) as bed:
-        server = Server(bed, "coordinator", model_folder(args.kill_model), folder, len(names))
+        server = Server(bed, "coordinator", model, folder, len(names))
         command = [sys.executable, "-m", "benchmarks.serving.forked_agent"]
         parents = {
             n: bed.run(n, [*command, *server.join_arguments(n, args.memory)], **PIPES)
@@ -268,6 +281,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct")
     parser.add_argument("--kill-model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--kill-blocks", type=int, help="keep only its first blocks")
     parser.add_argument("--memory", type=parse_size, default="2GB", help="of each host")
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--tokens", type=int, default=32, help="the length of each response")

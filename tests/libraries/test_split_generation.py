@@ -256,6 +256,30 @@ def test_an_adapter_that_the_job_does_not_describe_is_refused(tmp_path):
         Cluster(tmp_path / "run", "ab")
 
 
+def test_a_failed_start_ends_its_tasks_without_a_traceback(tmp_path, monkeypatch):
+    crashes, tasks = [], []
+    monkeypatch.setattr("threading.excepthook", crashes.append)
+
+    async def end_slowly():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.2)
+
+    def open_pool():
+        tasks.append(asyncio.create_task(end_slowly()))
+        return cluster._open()
+
+    cluster = Cluster(saved(tmp_path), "a", memory_bytes=1)
+    with (
+        pytest.raises(JobError, match="memory is missing"),
+        cluster.service.running(open_pool, SplitSettings()),
+    ):
+        pass
+    assert not crashes
+    assert tasks[0].cancelled()
+
+
 def test_an_agent_runs_no_remote_code_that_its_job_does_not_name():
     source = ModelSource("some/model", trust_remote_code=True)
     with pytest.raises(JobError, match="code"):

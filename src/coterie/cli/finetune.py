@@ -127,6 +127,8 @@ class FinetuneOptions(LearnOptions):
         """
         if self.full and self.lora is not None:
             raise JobError("--lora cannot be combined with --full. Use one of them.")
+        if self.bits not in (None, 32, 16, 8, 4):
+            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
         rank = None if self.full else self.lora or DEFAULT_RANK
         optional = {
             "validation": _fraction_or_file(self.validation),

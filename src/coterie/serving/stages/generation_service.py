@@ -77,7 +77,7 @@ class GenerationService:
         started: Future[GenerationKeeper] = Future()
         loop = asyncio.new_event_loop()
         task = loop.create_task(self._keep(open_pool, settings, started))
-        thread = threading.Thread(target=loop.run_until_complete, args=(task,), daemon=True)
+        thread = threading.Thread(target=_run_to_end, args=(task,), daemon=True)
         thread.start()
         try:
             keeper = started.result()
@@ -109,7 +109,13 @@ class GenerationService:
                 started.result().on_state()
             else:
                 started.set_exception(error)
-        await cancel_all(*asyncio.all_tasks() - {asyncio.current_task()})
+
+
+def _run_to_end(task: asyncio.Task[None]) -> None:
+    """Run a task, and then end the others on its loop, which a late `cancel` cannot interrupt."""
+    loop = task.get_loop()
+    loop.run_until_complete(task)
+    loop.run_until_complete(cancel_all(*asyncio.all_tasks(loop)))
 
 
 def _outline(base: ModelSource) -> Any:
