@@ -7,6 +7,7 @@ import pytest
 from coterie.agents.adapters.ddp import is_torchrun_script
 from coterie.agents.adapters.script_sources import Call, reachable_calls
 from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.support.refusals import refusal
 
 PLAIN = """import torch, torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
@@ -26,13 +27,22 @@ LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSamp
         (DDP + "1 / 0\ndist.all_gather([], data)", "`torch.distributed.all_gather` at train.py:7"),
         (DDP + "getattr(dist, 'send')(data, 1)", "`send` at train.py:6"),
         (DDP + "dist.broadcast(data, src=1)", "`broadcast` at train.py:6"),
-        (DDP + "torch.multiprocessing.spawn(print)", "start their own ranks"),
+        (DDP + "torch.multiprocessing.spawn(print)", refusal("script/launcher")),
+        (DDP + "dist.new_group([0])", refusal("script/collective")),
+        (DDP + "model.register_comm_hook(None, print)", refusal("script/hook")),
+        (
+            DDP + "iter(DataLoader(data, batch_sampler=DistributedSampler(data)))",
+            refusal("script/batch-sampler"),
+        ),
         (DDP + "part = data[dist.get_rank() :: 2]", "without a sampler (at train.py:6)"),
         (DDP + "at = rank * 6\nSubset(data, range(at, at + 6))", "sampler (at train.py:7)"),
-        (DDP + "data.shard(num_shards=2, index=args.rank)", "without a sampler"),
+        (DDP + "data.shard(num_shards=2, index=args.rank)", refusal("script/manual-shards")),
         (DDP + LEFT_OVER, "after the last batch of an epoch"),
-        ("dist.init_process_group('gloo', rank=0, world_size=8)", "world size to `--ranks`"),
-        ("from torch.distributed.fsdp import fully_shard\nfully_shard(model)", "support FSDP"),
+        ("dist.init_process_group('gloo', rank=0, world_size=8)", refusal("script/world")),
+        (
+            "from torch.distributed.fsdp import fully_shard\nfully_shard(model)",
+            refusal("script/sharding"),
+        ),
         ("from torch.distributed import fsdp\nfsdp.FullyShardedDataParallel(model)", "train.py:6"),
     ],
 )
@@ -75,3 +85,20 @@ def test_a_script_s_own_snapshot_is_refused_in_a_resumed_run(tmp_path):
 sampler = DistributedSampler(data); sampler.set_epoch(2)
 for x in DataLoader(data, 2, sampler=sampler): pass"""
     assert "skipped twice" in run(tmp_path, PLAIN + DDP + text, Orders(), files={"state": b""})
+
+
+@pytest.mark.parametrize(
+    ("loss", "words"),
+    [
+        ("(model(x).tanh() @ model(x).T).mean()", "relates the samples"),
+        ("model(x).sum() / 17", "not a mean or a sum"),
+        ("model(x).mean(); print(loss / len(sampler))", "its sampler at train.py:8"),
+    ],
+)
+def test_results_that_depend_on_the_samples_of_a_rank_are_reported(tmp_path, loss, words):
+    text = f"""sampler = DistributedSampler(data[:8]); sampler.set_epoch(0)
+for x in DataLoader(data[:8], 2, sampler=sampler):
+    loss = {loss}; loss.backward(); optimizer.step()"""
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
+    assert words in str(orders.sent)

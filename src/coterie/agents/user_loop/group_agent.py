@@ -23,13 +23,7 @@ from coterie.agents.user_loop.api import ScriptAgent, T
 from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.loop import (
-    NO_STEP_ERROR,
-    EndRequest,
-    LoopRequest,
-    ScriptLoop,
-    StepRequest,
-)
+from coterie.agents.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.agents.user_loop.multi_optimizer import OtherOptimizers
 from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
@@ -41,6 +35,7 @@ from coterie.agents.user_loop.script_state import LoopState, ScriptState
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.step_collectives import StepCollectives
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
 from coterie.agents.user_loop.whole_batch import BatchPart, gather, share_batch_norm
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of
@@ -148,12 +143,17 @@ class GroupAgent(ScriptAgent):
         part = self._batch_part() if is_training else None
         return tensor if part is None else gather(tensor, part)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run can have no other agents."""
+        agents = self._context.job.agents
+        return agents.num_requested == 1 and not agents.remote
+
     @cached_property
     def _has_only_common_steps(self) -> bool:
         job = self._context.job
-        is_alone = job.agents.num_requested == 1 and not job.agents.remote
         is_named = job.strategy != "auto" and parse(job.strategy).has_common_steps
-        return is_alone or job.exact or is_named
+        return self.is_alone or job.exact or is_named
 
     def _batch_part(self) -> BatchPart | None:
         """Return this agent's part of the current batch, or None if no other agent has a part."""
@@ -173,9 +173,7 @@ class GroupAgent(ScriptAgent):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
-        agents = self._context.job.agents
-        is_alone = agents.num_requested == 1 and not agents.remote
-        others = OtherOptimizers(lambda: None if is_alone else self._loop, self.warn)
+        others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             yield
 
@@ -249,7 +247,9 @@ class GroupAgent(ScriptAgent):
                 f"me.agree cannot share a {type(value).__name__} ({error}). Pass numbers, "
                 "strings, lists or dicts."
             ) from error
-        agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
+        execute = self._context.execute
+        text = self._state.agree(key, text, lambda own: execute(effects.ShareValue(key, own)))
+        agreed: T = json.loads(text)
         return agreed
 
     @property
@@ -376,6 +376,7 @@ class GroupAgent(ScriptAgent):
         self._loop = loop = ScriptLoop(
             prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
         )
+        loop.report_inexact = self.report_inexact
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
         loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn, self.report_inexact)

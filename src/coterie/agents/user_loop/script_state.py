@@ -33,6 +33,10 @@ NOT_RESTORED_WARNING = (
     "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
     "and create moving averages before the first epoch."
 )
+REPEATED_INDEX_WARNING = (
+    "An interrupted step is repeated, so the script's loop index `{name}` counts it twice. If "
+    "training depends on that index, count steps with `step += 1` instead."
+)
 RESTARTED_RATE_WARNING = (
     "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
     "had reached {before:.3g}. Pass the values that it is computed from to me.register_state."
@@ -75,6 +79,10 @@ class ScriptState:
     def begin_epoch(self) -> None:
         """Note that `me.epochs` is about to begin an epoch, or has none left."""
 
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Propose a value to the other agents through `share`, and return the agreed one."""
+        return share(text)
+
 
 class LoopState(ScriptState):
     """The state of a script that is led to the position at which the state was read."""
@@ -99,6 +107,7 @@ class LoopState(ScriptState):
         self._pending: State | None = None
         self._unrestored_rate: float | None = None  # which the script set before it had the state
         self._has_reached_step = False  # of the pending state
+        self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
 
     @property
     def is_behind(self) -> bool:
@@ -168,13 +177,24 @@ class LoopState(ScriptState):
         if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
             self._load_pending(ScriptVariables(_script_frame()))
 
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Repeat the values of finished epochs, whose weights a resumed script no longer has."""
+        if self._loop.is_in_epoch:
+            return share(text)
+        num_epochs, text = self._epoch_values.get(key, (self._loop.num_epochs, text))
+        self._epoch_values[key] = num_epochs, share(text)
+        return self._epoch_values[key][1]
+
     # -- called by the worker, while the script waits ---------------------------------------------
 
     def state_dict(self) -> State:
         if self._pending is not None:
             return self._pending
         self._observed.find_results(ScriptVariables(self._frame))
+        # The latest values are left out, so that a run can be resumed after it has stopped early.
+        values = {k: v for k, v in self._epoch_values.items() if v[0] < self._loop.num_epochs}
         return super().state_dict() | {
+            "epoch_values": values,
             "position": self._position,
             "epoch": self._loop.num_epochs - 1,
             "step": self._step,
@@ -188,8 +208,9 @@ class LoopState(ScriptState):
     def load_state_dict(self, state: State) -> None:
         """Keep a state until the script has reached its position."""
         self.has_missed_steps, self._pending = True, None
+        self._epoch_values |= state.get("epoch_values", {})
         self._num_edits = Counter(state.get("edits", ()))
-        has_counters = any(each["stride"] for _, each in state.get("counters", ()))
+        has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
         if (step := state.get("step")) and (has_state or any(step["agreed"])):
@@ -218,6 +239,7 @@ class LoopState(ScriptState):
         """Undo what the script does between the interrupted step and its repetition."""
         restore_buffers(self._shared_norms, self._saved_statistics)
         if self._position == IN_STEP and self._pending is None:
+            self._observed.keep_first_results()
             self._pending = state = copy_to_cpu(self.state_dict()) | {"position": IN_REPEATED_STEP}
             self._load_step(state)
 
@@ -246,6 +268,8 @@ class LoopState(ScriptState):
         for key in self._observed.load_counters(variables, counters):
             if counters[key].scope == "run" or self._sets_rate_in_epochs:
                 self._warn_of(key)
+            elif is_repeated and counters[key].is_loop_index:
+                self._warn_of_index(key)
         if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
             self._registered.load_state_dict(state["registered"])
             self._observed.load_results(variables, state["results"])
@@ -259,6 +283,9 @@ class LoopState(ScriptState):
         state, self._pending = self._pending, None
         assert state is not None
         results = state["results"]
+        if state["position"] == IN_REPEATED_STEP:
+            for key in self._observed.rewind_first_step(variables):
+                self._warn_of_index(key)
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
             results = [each for each in results if each[0] not in state["reassigned"]]
         else:
@@ -270,6 +297,11 @@ class LoopState(ScriptState):
 
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
+
+    def _warn_of_index(self, key: Key) -> None:
+        order = self._loop.order
+        if order is None or not order.keeps_plain_batches:  # the DDP adapter corrects the index
+            self._warn(REPEATED_INDEX_WARNING.format(name=key[-1]))
 
     @property
     def _sets_rate_in_epochs(self) -> bool:
