@@ -52,6 +52,7 @@ REQUESTS = [
 @pytest.fixture(autouse=True)
 def _small(monkeypatch, tmp_path):
     monkeypatch.setattr(generation_keeper, "BATCH_TOKENS", 9)
+    monkeypatch.setattr(memory, "PACKED_INPUTS", 1)
     monkeypatch.setattr(linear, "SLICE_VALUES", 1024)
     monkeypatch.setattr(linear, "CHECKED_ROWS", 8)
     monkeypatch.setattr("gc.collect", lambda: None)  # slow beside thousands of tests

@@ -125,3 +125,12 @@ def test_the_reasons_name_the_memory_that_one_agent_would_need(work):
 def test_a_shortage_names_only_remedies_that_can_work(memory_gb, advice):
     with pytest.raises(NotEnoughMemory, match=rf"{advice}\.$"):
         plan_split(MODEL, CHAT, machines(memory_gb, memory_gb))
+
+
+def test_a_serving_plan_counts_the_padding_of_packed_matrices():
+    def cache_tokens(hidden_size):
+        size = replace(MODEL, hidden_size=hidden_size)
+        return plan_split(size, CHAT, machines(6)).cache_tokens
+
+    lost_bytes = (cache_tokens(1024) - cache_tokens(768)) * 24 * 4 * BLOCK.cache_values
+    assert lost_bytes == pytest.approx(2 * MODEL.params / 3, rel=0.01)

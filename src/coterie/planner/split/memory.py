@@ -21,6 +21,7 @@ WEIGHT_BYTES = {32: 4.0, 16: 2.0, 8: 1.0625, 4: 0.5625}  # with the scales of qu
 PROCESS_BYTES = 450_000_000  # after importing torch and transformers
 RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
 LOSS_TOKENS = 64  # whose logits exist at once
+PACKED_INPUTS = 512  # The CPU kernel for generation in 16 bits pads rows to a multiple of this.
 SAFETY_FACTOR = 1.04
 
 
@@ -73,7 +74,17 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
     else:
         values_SS = work.context_tokens * shards.total("cache_values")
         values_SS += work.batch_tokens * shards.largest("saved_values")
+        held_SS += _padding_bytes(shards, mode.bits)
     return held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
+
+
+def _padding_bytes(shards: Shards, bits: int) -> Matrix | float:
+    """Estimate what packing adds to 16-bit matrices, most of which read the hidden state."""
+    size = shards.size
+    each_bytes = WEIGHT_BYTES[16] * (-size.hidden_size % PACKED_INPUTS) / size.hidden_size
+    if bits == 16:
+        return each_bytes * shards.total("params")
+    return each_bytes * size.ends.params if bits < 16 and shards.has_ends else 0.0
 
 
 def _state_values(shards: Shards, work: Training) -> Matrix:
