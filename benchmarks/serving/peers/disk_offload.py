@@ -36,6 +36,9 @@ def main(folder: str, limit_bytes: str, offload_folder: str) -> None:
     model = load(
         folder, device_map="auto", max_memory={"cpu": weight_bytes}, offload_folder=offload_folder
     )
+    # Weights that stay mapped from their file would be evicted and read again for each token.
+    for parameter in model.parameters():
+        parameter.data = parameter.data.clone()
     print(json.dumps("disk" in getattr(model, "hf_device_map", {}).values()), flush=True)
     for prompt, num_tokens in map(json.loads, sys.stdin):
         tokens, clock = torch.tensor([prompt]), Clock()
