@@ -65,7 +65,7 @@ def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Ru
                 **EVALUATED,
             },
         ),
-        (TRAINER, {"stream": True, "max_steps": 6}),
+        (TRAINER, {"stream": True, "max_steps": 6, "logging_steps": 3}),
         (
             TRAINER,
             {

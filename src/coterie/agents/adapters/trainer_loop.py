@@ -9,10 +9,10 @@ import copy
 import json
 import math
 import os
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
 from typing import Any
@@ -48,6 +48,7 @@ UNEVEN_STREAM_PROBLEM = (
     "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
     "single machine. Give the dataset a length, or lower max_steps."
 )
+MAX_LOGGED_STEPS = 2000  # in one message; the steps of a longer interval are pooled
 
 
 @dataclass
@@ -57,22 +58,27 @@ class LoggedLosses:
     logged_step: int = 0
     total: float = 0.0  # of the logged steps
     num_steps: int = 0
-    own_sum: float = 0.0  # since the last log, weighted
-    own_weight: float = 0.0
+    # The weighted loss and the weight of each step since the last log.
+    own: dict[int, tuple[float, float]] = field(default_factory=dict)
 
-    def add(self, loss: float, weight: float) -> None:
+    def add(self, step: int, loss: float, weight: float) -> None:
         """Add this agent's loss of a step."""
-        if math.isfinite(loss):
-            self.own_sum += loss * weight
-            self.own_weight += weight
+        if math.isfinite(loss) and weight:
+            at = (step - self.logged_step) % MAX_LOGGED_STEPS
+            own_sum, own_weight = self.own.get(at, (0.0, 0.0))
+            self.own[at] = own_sum + loss * weight, own_weight + weight
 
     def recent(self, steps: SharedSteps) -> float:
-        """Return the mean loss since the last call."""
-        pairs = steps.collect("loss", (self.own_sum, self.own_weight))
-        mean = sum(loss for loss, _ in pairs) / (sum(weight for _, weight in pairs) or 1.0)
+        """Return the mean loss since the last call. As in Trainer, all steps count equally."""
+        sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
+        for entries in steps.collect("loss", [*self.own.items()]):
+            for at, (own_sum, own_weight) in entries:
+                sums[at] += own_sum
+                weights[at] += own_weight
+        mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
         self.total += mean * (steps.number - self.logged_step)
         self.num_steps += steps.number - self.logged_step
-        self.logged_step, self.own_sum, self.own_weight = steps.number, 0.0, 0.0
+        self.logged_step, self.own = steps.number, {}
         return mean
 
     def overall(self, steps: SharedSteps) -> float:
@@ -82,7 +88,7 @@ class LoggedLosses:
         return self.total / max(1, self.num_steps)
 
     def state_dict(self) -> dict[str, Any]:
-        return {**vars(self), "own_sum": 0.0, "own_weight": 0.0}
+        return {**vars(self), "own": {}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -157,7 +163,7 @@ class TrainerLoop(AcceleratedTraining):
             self.accelerator.clip_grad_norm_(trainer.model.parameters(), max_norm)
         if share is not None:
             weight = share.fraction if steps.gradient.weight is None else steps.gradient.weight
-            self._losses.add(float(steps.gradient.loss), weight)
+            self._losses.add(steps.number, float(steps.gradient.loss), weight)
 
     def _begin_epoch(self) -> None:
         if self.has_begun:
