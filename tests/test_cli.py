@@ -792,6 +792,13 @@ class TestUp:
         assert (launch.job.agents.remote, launch.job.agents.join_timeout_s) == (3, 5)
         assert (launch.job.listen, launch.job.agents.ship) == ("198.51.100.1:0", False)
 
+    def test_a_loopback_address_on_the_command_line_is_kept(self, launch, path, monkeypatch):
+        monkeypatch.setattr("coterie.machine.addresses.local_address", lambda: "192.0.2.7")
+        coterie("up", path, "--set", "listen=127.0.0.1:7000")
+        assert launch.job.listen == "127.0.0.1:7000"
+        coterie("up", path, "--set", "listen=0.0.0.0:7000")
+        assert launch.job.listen == "192.0.2.7:7000"
+
     def test_refuses_an_invalid_address(self, launch: FakeLaunch, path: Path) -> None:
         assert "listen" in coterie("up", path, "--listen", "nowhere").stderr
         assert launch.job is None

@@ -452,9 +452,11 @@ def up(
         # A job with no local agents is invalid until its remote agents have been added.
         common = replace(options, agents=options.agents or None)
         all_overrides = [*common.overrides(), *(overrides or ())]
-        job = _open_to_others(
-            load_job_or_script(path, args or (), all_overrides), options, str(path)
-        )
+        job = load_job_or_script(path, args or (), all_overrides)
+        is_listen_set = any(each.partition("=")[0].strip() == "listen" for each in all_overrides)
+        if is_listen_set and job.listen.rpartition(":")[0] in LOOPBACK_HOSTS:
+            options = replace(options, listen=options.listen or job.listen)
+        job = _open_to_others(job, options, str(path))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
@@ -491,7 +493,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
 
 def _reachable_address(listen: str) -> str:
     """Replace a loopback or wildcard host with this machine's network address."""
-    from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
+    from coterie.machine.addresses import local_address
 
     host, _, port = listen.rpartition(":")
     if host not in (*LOOPBACK_HOSTS, "0.0.0.0", "*"):

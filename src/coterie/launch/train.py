@@ -75,6 +75,7 @@ class TrainOptions(RunOptions, total=False):
     priority: Mapping[str, float]
     # Keys of the job file.
     agents: int | Mapping[str, Any]
+    exact: bool
     engine: Mapping[str, Any]
     listen: str
     keys_folder: str
@@ -106,9 +107,9 @@ def train(
         until: The stop conditions, such as `{"epochs": 10, "accuracy": 0.95}`. The keys are
             `epochs`, `steps`, `minutes` and the task's metrics. The first one reached ends the run.
         **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
-            `agents`, `strategy`, `deterministic`, `score_every`, `best`, `checkpoint_every_s`,
-            `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`, `keys_folder`,
-            `baselines`, `drill` and `root`. An option that is None has its default.
+            `agents`, `strategy`, `exact`, `deterministic`, `score_every`, `best`,
+            `checkpoint_every_s`, `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`,
+            `keys_folder`, `baselines`, `drill` and `root`. An option that is None has its default.
 
     Keyword Args:
         scheduler: A function that creates a learning-rate scheduler from the optimizer.

@@ -54,9 +54,7 @@ class ReplicaAdmission:
             self._control.refuse(identity, str(message))
         elif isinstance(message, Hello):
             if self._is_taken(message.name):
-                reason = (
-                    f"The server already has a replica named {message.name}. Choose another --name."
-                )
+                reason = f"An agent named {message.name} has already joined. Choose another --name."
                 self._control.refuse(identity, reason)
             else:
                 self._control.send(identity, self._welcome)

@@ -40,7 +40,9 @@ def test_the_holder_of_the_key_is_told_what_to_answer(admission):
 
 
 def test_a_name_is_given_once(admission):
-    with pytest.raises(JoinError, match=r"already has a replica named pi. Choose another --name"):
+    with pytest.raises(
+        JoinError, match=r"An agent named pi has already joined. Choose another --name"
+    ):
         join(*admission, "pi")
 
 
