@@ -1,6 +1,7 @@
 """Scripts that agents cannot share are refused before they train."""
 
 import os
+import sys
 
 import pytest
 
@@ -51,6 +52,28 @@ def test_the_refusal_names_the_script_s_own_code(tmp_path, text, message):
     assert message in run(tmp_path, PLAIN + text, orders, num_agents=2)
     assert [type(each).__name__ for each in orders.sent] == ["JobRefused"]
     assert "WORLD_SIZE" not in os.environ
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "import runpy; runpy.run_module('installed', run_name='__main__')",
+        "import installed; installed.optimizer.step(); installed.train()",
+    ],
+)
+def test_an_installed_module_may_step_an_optimizer_before_it_joins(tmp_path, monkeypatch, text):
+    module = """import coterie
+def train():
+    *_, shared, loader = coterie.join().prepare(model, optimizer, DataLoader(data[:8], 4))
+    for x in loader: model(x).mean().backward(); shared.step()
+if __name__ == "__main__": optimizer.step(); train()"""
+    (site := tmp_path / "site").mkdir()
+    (site / "installed.py").write_text(PLAIN + module)
+    monkeypatch.syspath_prepend(site)
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    ending = run(tmp_path, text, orders, num_agents=2)
+    sys.modules.pop("installed", None)
+    assert ending == "the script ended"
 
 
 def test_only_the_helpers_that_a_script_uses_count(tmp_path):

@@ -63,12 +63,12 @@ def failure_and_newcomer(joins_at=5):
     }
 
 
-def assert_as_plain(train, orders):
+def assert_as_plain(train, orders, **settings):
     def on_agent(me):
         me.shares_schedulers = False  # the search for schedulers would take most of the time
         return train(me)
 
-    wanted, agents = train(None), run_agents(on_agent, orders)
+    wanted, agents = train(None), run_agents(on_agent, orders, **settings)
     for agent in agents:
         if orders[agent.name][-1] is STOP:
             torch.testing.assert_close(agent.result, wanted, atol=1e-6, rtol=0)
@@ -232,7 +232,9 @@ def test_fetching_two_batches_ahead_is_refused():
 
 def test_fetching_two_batches_ahead_is_reported_if_the_script_copies_them():
     train = training(partial(two_ahead, convert=torch.clone))
-    (agent,) = run_agents(train, {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]})
+    (agent,) = run_agents(
+        train, {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}, exact=False
+    )
     assert "fetched 3 batches" in agent.warnings[0]
 
 
@@ -263,10 +265,19 @@ def two_backward_each(losses, step, loader, num):
 def test_batches_of_equal_size_need_no_backward_pass_of_their_own(loop, num, shares):
     orders = [group(1, "ab"), *blocks(1, 0, 8, shares), offer(1, 2), STOP]
     train = training(loop, accumulate=num)
-    first, _ = assert_as_plain(train, {"a": orders, "b": orders})
+    first, _ = assert_as_plain(train, {"a": orders, "b": orders}, exact=loop is not concatenated)
     with warnings.catch_warnings(record=True, action="always") as caught:
         torch.testing.assert_close(train(SingleAgent()), train(None))
     assert bool(first.warnings) == bool(caught) == (loop is concatenated)
+
+
+@pytest.mark.parametrize(
+    ("loop", "num"), [(partial(two_ahead, convert=torch.clone), 1), (concatenated, 2)]
+)
+def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
+    orders = {"a": [group(1, "a"), *blocks(1, 0, 4, ONLY_A), STOP]}
+    with pytest.raises(JobError, match="Coterie assumes"):
+        run_agents(training(loop, accumulate=num), orders)
 
 
 def test_one_backward_pass_over_unequal_parts_needs_stable_shares():

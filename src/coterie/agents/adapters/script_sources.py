@@ -45,6 +45,18 @@ def reachable_calls(script: Path) -> list[Call]:
     return calls
 
 
+def calls_join(path: Path) -> bool:
+    """Return whether a Python file contains a call of `coterie.join`."""
+    try:
+        source = path.read_bytes() if path.suffix == ".py" else b""
+        tree = ast.parse(source if b"coterie" in source else b"")
+    except (OSError, SyntaxError, ValueError):
+        return False
+    aliases = dict(_imports(tree))
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    return any(_imported_name(call.func, aliases) == "coterie.join" for call in calls)
+
+
 def _may_be_registered(node: ast.FunctionDef | ast.ClassDef) -> bool:
     return any(not ast.unparse(each).startswith("torch.") for each in node.decorator_list)
 

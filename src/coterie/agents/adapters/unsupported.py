@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -14,7 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.agents.adapters.patching import AdaptedScript, Library, adapted_script
-from coterie.agents.adapters.script_sources import Call
+from coterie.agents.adapters.script_sources import Call, calls_join
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 
@@ -50,9 +51,13 @@ def script_frames() -> Iterator[FrameType]:
     """Yield the frames of the user's code on this thread's stack, from the innermost outwards."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__") != "runpy":
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+        if _package(frame.f_globals) not in _LIBRARIES:
             yield frame
         frame = frame.f_back
+
+
+def _package(scope: dict[str, Any]) -> str:
+    return str(scope.get("__name__")).partition(".")[0]
 
 
 def script_place() -> str:
@@ -87,9 +92,18 @@ def check_collectives(calls: Iterable[Call]) -> None:
 
 def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractContextManager[object]:
     """Return a context in which an optimizer step raises JobError until the script is shared."""
+    earlier_modules = set(sys.modules)
 
     def check(optimizer: Optimizer, *_: object) -> None:
-        if adapted_script() is script and script.me.things is None:
+        if adapted_script() is not script or script.me.things is not None:
+            return
+        # An installed package may train alone before it joins, and is known only once imported.
+        imported = (sys.modules.get(name) for name in set(sys.modules) - earlier_modules)
+        scopes = [vars(module) for module in imported if type(module) is ModuleType]
+        scopes += [frame.f_globals for frame in script_frames()]
+        files = (s.get("__file__") for s in scopes if _package(s) not in _LIBRARIES)
+        script.has_joined = any(calls_join(Path(file)) for file in files if isinstance(file, str))
+        if not script.has_joined:
             name = type(optimizer).__name__
             raise JobError(
                 NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy)

@@ -348,7 +348,7 @@ class ScriptLoop(StepSupply):
             if step.num_backward > num_parts or self.pace is Pace.MERGED:
                 self._merge(step)
             elif is_untraced and not (step.num_early_calls or self._prefetch):
-                self._warn(MERGED_WARNING)
+                self.report_inexact(MERGED_WARNING)
                 self._merge(step)
         if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
             step.num_early_calls += 1

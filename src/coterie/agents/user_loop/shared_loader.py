@@ -113,7 +113,7 @@ class SharedLoader(LoaderProxy):
         if num_skipped is not None:  # the script trains after all
             is_untraced = self._loop.pace is Pace.UNKNOWN and self._loop.tracer.lag is None
             if is_untraced and num_skipped >= self._loop.accumulate:
-                self._warn(SKIPPED_WARNING.format(num=num_skipped + 1))
+                self._loop.report_inexact(SKIPPED_WARNING.format(num=num_skipped + 1))
             yield from self._train(num_skipped - num_skipped % self._loop.accumulate)
 
     def _train(
