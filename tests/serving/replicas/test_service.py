@@ -24,6 +24,12 @@ TIMEOUT_S = 120
 REQUEST = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 3], "data": [1, 2, 3]}]}
 
 
+def replica_processes():
+    """Return the running replicas. Other tests may have left a fork server among the children."""
+    described = (each.as_dict(["pid", "cmdline"]) for each in psutil.Process().children())
+    return [each["pid"] for each in described if str(SCRIPT) in (each["cmdline"] or ())]
+
+
 def serve(monkeypatch, num, play):
     """Run `play` with a front application whose replicas answer."""
     monkeypatch.setenv("PYTHONPATH", str(SCRIPT.parents[2]), prepend=os.pathsep)
@@ -45,7 +51,7 @@ def serve(monkeypatch, num, play):
             await living
 
     asyncio.run(run())
-    assert not psutil.Process().children()
+    assert not replica_processes()
 
 
 def test_no_request_fails_where_replicas_are_killed(monkeypatch):
@@ -61,10 +67,12 @@ def test_no_request_fails_where_replicas_are_killed(monkeypatch):
         for _ in range(2):
             while len(loads) < 2:
                 await asyncio.sleep(0.01)
-            victim = psutil.Process().children()[0]
+            victim = replica_processes()[0]
             num_before = len(answers)
-            os.kill(victim.pid, signal.SIGKILL)
-            while len(loads) == 2 or len(answers) < num_before + 100:
+            os.kill(victim, signal.SIGKILL)
+            while len(loads) == 2:
+                await asyncio.sleep(0.01)
+            while len(answers) < num_before + 100:
                 await asyncio.sleep(0.01)
             num_kills += 1
         await asyncio.gather(*clients)
