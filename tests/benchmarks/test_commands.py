@@ -70,7 +70,7 @@ def test_documented_commands_are_accepted(
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("results/*.json")), ids=lambda path: path.stem)
 def test_stored_results_print(path: Path, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
-    (name,) = (name for name in NAMES if name.endswith(f".{path.stem}"))
+    (name,) = (name for name in NAMES if name.endswith(f".{path.stem.partition('.')[0]}"))
     run(name, "--show", str(path))
     assert "| runs |" in capsys.readouterr().out
 
