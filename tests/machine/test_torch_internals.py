@@ -88,7 +88,7 @@ def test_no_other_module_uses_a_private_name_of_torch():
     private = re.compile(
         r"\btorch[\w.]*\._[a-zA-Z]|from torch\S* import .*\b_[a-zA-Z]|\b_BatchNorm|\b_orig_mod"
         r"|[.\"]_saved_(self|other|dim|reduction)|"
-        r"(?<!self)(?<!logger)\._(buffers|parameters|modules|version)\b"
+        r"(?<!self)\._(buffers|parameters|modules|(?<!logger\._)version)\b"
     )
     own = Path(internals.__file__)
     users = [p for p in own.parents[1].rglob("*.py") if private.search(p.read_text("utf-8"))]

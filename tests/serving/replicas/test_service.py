@@ -50,8 +50,9 @@ def serve(monkeypatch, num, play):
             await events.put({"type": "lifespan.shutdown"})
             await living
 
+    earlier_children = set(psutil.Process().children())
     asyncio.run(run())
-    assert not replica_processes()
+    assert set(psutil.Process().children()) <= earlier_children
 
 
 def test_no_request_fails_where_replicas_are_killed(monkeypatch):
