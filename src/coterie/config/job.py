@@ -295,6 +295,9 @@ class Job(JobSection):
     need an address of this machine that they can reach."""
     keys_folder: str | None = None
     """A folder of keys written by `coterie keys`. By default the run generates its own keys."""
+    encrypt: Flag = True
+    """Whether to encrypt the updates that agents on different machines send to each other. Turn it
+    off only on a fast network that you trust. All other traffic is always encrypted."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
     failure would lose."""
