@@ -298,6 +298,9 @@ class Job(JobSection):
     encrypt: Flag = True
     """Whether to encrypt the updates that agents on different machines send to each other. Turn it
     off only on a fast network that you trust. All other traffic is always encrypted."""
+    share_data: Flag | None = None
+    """Whether to send samples to agents on other machines that lack the data. By default, samples
+    are sent only if the run is started with `--invite`."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
     failure would lose."""
