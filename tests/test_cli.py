@@ -642,7 +642,7 @@ class TestJoin:
             ("10.0.0.1", "pi", "is not HOST:PORT"),
             ("10.0.0.1:http", "pi", "is not HOST:PORT"),
             (":7000", "pi", "is not HOST:PORT"),
-            ("[::1]:7000", "pi", "looks like an IPv6 address"),
+            ("::1:7000", "pi", "IPv6 address in brackets"),
             ("http://10.0.0.1:7000", "pi", "is a URL"),
             ("10.0.0.1:7000", "x" * 300, "at most 64"),
             ("10.0.0.1:7000", "pi\udcff", "with --name"),
@@ -793,7 +793,9 @@ class TestUp:
         assert (launch.job.listen, launch.job.agents.ship) == ("198.51.100.1:0", False)
 
     def test_a_loopback_address_on_the_command_line_is_kept(self, launch, path, monkeypatch):
-        monkeypatch.setattr("coterie.machine.addresses.local_address", lambda: "192.0.2.7")
+        monkeypatch.setattr(
+            "coterie.machine.interfaces.own_addresses", lambda: [SimpleNamespace(host="192.0.2.7")]
+        )
         coterie("up", path, "--set", "listen=127.0.0.1:7000")
         assert launch.job.listen == "127.0.0.1:7000"
         coterie("up", path, "--set", "listen=0.0.0.0:7000")

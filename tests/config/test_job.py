@@ -311,7 +311,7 @@ class TestRefused:
             ({"strategy": " "}, "strategy: The strategy is empty"),
             ({"listen": "localhost"}, "listen: 'localhost' is not HOST:PORT"),
             ({"listen": "localhost:70000"}, "'localhost:70000' is not HOST:PORT"),
-            ({"listen": "[::1]:0"}, "'[::1]:0' looks like an IPv6 address"),
+            ({"listen": "::1:0"}, "IPv6 address in brackets"),
             ({"keep_checkpoints": 0}, "`keep_checkpoints` must be greater than or equal to 1"),
             ({"checkpoint_every_s": 0}, "`checkpoint_every_s` must be greater than 0 or 'auto'"),
             ({"checkpoint_every_s": "daily"}, "or 'auto', but is 'daily'"),

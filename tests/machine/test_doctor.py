@@ -184,10 +184,9 @@ class TestListening:
         with pytest.raises(JobError, match="is not HOST:PORT"):
             listen_refusal(listen)
 
-    def test_ipv6_is_refused(self) -> None:
-        """As in a job file: agents cannot connect by it."""
-        with pytest.raises(JobError, match="Use a host name or an IPv4 address"):
-            listen_refusal("[::1]:0")
+    def test_ipv6_needs_brackets(self) -> None:
+        with pytest.raises(JobError, match="in brackets"):
+            listen_refusal("::1:0")
 
 
 class TestExamine:

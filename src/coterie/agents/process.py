@@ -39,7 +39,7 @@ from coterie.errors import (
     TrainingError,
     quoted,
 )
-from coterie.machine.addresses import address_towards
+from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.parent_process import ProcessWatchdog
@@ -135,7 +135,9 @@ def _join_once(
     try:
         address = address_towards(endpoint)  # the only one that the agent listens on
         transports = AgentTransports(address, key, name, client.inbox, forwarder)
-        hello = make_hello(name, f"{address}:0", best_device())  # port 0: it does not listen yet
+        hello = make_hello(
+            name, format_host_port(address, 0), best_device()
+        )  # port 0: it does not listen yet
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING and settings.serve is not None:

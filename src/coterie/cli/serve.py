@@ -23,7 +23,8 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_
 from coterie.cli.serve_options import OWN_AGENTS, ServeOptions, ServeSession
 from coterie.cli.serve_split import needs_agents, serve_on_agents
 from coterie.errors import JobError
-from coterie.machine.addresses import LOOPBACK_HOSTS
+from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.find_run import is_run
 
 if TYPE_CHECKING:
@@ -224,12 +225,13 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
         )
 
     def show(endpoint: str, key: JoinKey) -> None:
-        is_loopback = endpoint.rpartition(":")[0] in LOOPBACK_HOSTS
+        is_loopback = host_of(endpoint) in LOOPBACK_HOSTS
         who = "Only processes on this machine" if is_loopback else "Other machines"
+        address = shlex.quote(reachable_endpoint(endpoint))
         code_option = " --accept-code" if options.ship else ""
         lines = [
             f"{who} can join as {role} at any time with:",
-            f"  coterie join {endpoint} --key {shlex.quote(key.text())}{code_option}",
+            f"  coterie join {address} --key {shlex.quote(key.text())}{code_option}",
             "Keep the key secret. Anyone who has it can join.",
         ]
         session.write_output(None, lines)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -39,7 +38,14 @@ from coterie.cli.output import (
 )
 from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
-from coterie.machine.addresses import LOOPBACK_HOSTS
+from coterie.machine.addresses import (
+    LOOPBACK_HOSTS,
+    format_host_port,
+    host_of,
+    is_wildcard,
+    split_host_port,
+)
+from coterie.machine.interfaces import reachable_endpoint, reachable_hosts
 from coterie.runs.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback
 
@@ -288,7 +294,7 @@ def run_job(
 
 
 def _who_can_join(event: Event, role: str, everyone: str) -> str:
-    is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
+    is_loopback = host_of(event["endpoint"]) in LOOPBACK_HOSTS
     return (
         f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
     )
@@ -307,11 +313,12 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
         key_text = key_file.name
     if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
         key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
     who_can_join = _who_can_join(event, "agents", "Other machines")
     time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
     return [
         f"{who_can_join} can join at any time with:",
-        f"  coterie join {event['endpoint']} --key {key_text}{code_option}",
+        f"  coterie join {address} --key {key_text}{code_option}",
         f"Keep the key secret. Anyone who has it can join.{time_limit}",
     ]
 
@@ -454,7 +461,7 @@ def up(
         all_overrides = [*common.overrides(), *(overrides or ())]
         job = load_job_or_script(path, args or (), all_overrides)
         is_listen_set = any(each.partition("=")[0].strip() == "listen" for each in all_overrides)
-        if is_listen_set and job.listen.rpartition(":")[0] in LOOPBACK_HOSTS:
+        if is_listen_set and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
@@ -493,15 +500,10 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
 
 def _reachable_address(listen: str) -> str:
     """Replace a loopback or wildcard host with this machine's network address."""
-    from coterie.machine.addresses import local_address
-
-    host, _, port = listen.rpartition(":")
-    if host not in (*LOOPBACK_HOSTS, "0.0.0.0", "*"):
-        return listen
-    try:
-        return f"{local_address()}:{port}"
-    except OSError:  # without a network only agents on this machine can join
-        return listen
+    host, port = split_host_port(listen)
+    if host in LOOPBACK_HOSTS or is_wildcard(host):
+        return format_host_port(reachable_hosts()[0], port)
+    return listen
 
 
 @dataclass(frozen=True)
@@ -579,8 +581,7 @@ def _invitation(event: Event, job: Job) -> list[str]:
     from coterie.transport.control.key_files import guest_key_file
 
     assert job.federation is not None
-    host, _, port = event["endpoint"].rpartition(":")
-    address = f"{socket.gethostname() if host == '0.0.0.0' else host}:{port}"
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
     folder = job.given_keys or Path(event["folder"])
     files = read_sources(Terms.of(job).job_at(job.root))
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))

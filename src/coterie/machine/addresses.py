@@ -8,10 +8,53 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from ipaddress import IPv6Address, ip_address
+from typing import NamedTuple
 
 from coterie.errors import JobError, JoinError
 
 MAX_PORT = (1 << 16) - 1
+
+
+def split_host_port(endpoint: str) -> tuple[str, int]:
+    """Split a valid HOST:PORT or HOST:PORT#KEY, and remove the brackets of an IPv6 address.
+
+    >>> split_host_port("[fd00::7]:7000"), split_host_port("lab:7000#a:key")
+    (('fd00::7', 7000), ('lab', 7000))
+    """
+    return host_of(endpoint), int(endpoint.partition("#")[0].rpartition(":")[2])
+
+
+def host_of(endpoint: str) -> str:
+    """Return the host of HOST:PORT or HOST:PORT#KEY, without brackets."""
+    return endpoint.partition("#")[0].rpartition(":")[0].strip("[]")
+
+
+def format_host_port(host: str, port: int | str) -> str:
+    """Return HOST:PORT, with brackets around an IPv6 address.
+
+    >>> format_host_port("fd00::7", 7000), format_host_port("lab", 7000)
+    ('[fd00::7]:7000', 'lab:7000')
+    """
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach a host."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def is_wildcard(host: str) -> bool:
+    """Return whether a host stands for all interfaces."""
+    return host in ("", "*", "0.0.0.0", "::")
+
+
+def dialable_host(host: str) -> str:
+    """Replace a wildcard with the loopback address, because Windows cannot connect to one."""
+    return "127.0.0.1" if is_wildcard(host) else host
 
 
 def parse_listen_address(address: str) -> tuple[str, int]:
@@ -46,10 +89,13 @@ def _parse(address: str, ports: range, advice: str, no_host: str = "") -> tuple[
             "after the port."
         )
     if ":" in host or host.startswith("["):
-        raise JobError(
-            f"{address!r:.80} looks like an IPv6 address, which agents do not support. Use a host "
-            "name or an IPv4 address."
-        )
+        try:
+            host = str(IPv6Address(host[1:-1] if host[0] + host[-1] == "[]" else ""))
+        except ValueError:
+            raise JobError(
+                f"{address!r:.80} is not HOST:PORT. Write an IPv6 address in brackets, as in "
+                "[fd00::7]:7000."
+            ) from None
     is_host = host != no_host and host.isprintable() and re.fullmatch(r"[^\s/#@]+", host)
     if not (is_host and re.fullmatch(r"[0-9]{1,5}", port) and int(port) in ports):
         raise JobError(
@@ -58,8 +104,55 @@ def _parse(address: str, ports: range, advice: str, no_host: str = "") -> tuple[
     return host, int(port)
 
 
-LOOPBACK_HOSTS = ("127.0.0.1", "localhost")
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 UNUSED_ADDRESS = ("192.0.2.1", 9)  # no machine has it (RFC 5737): the default route leads there
+
+
+class Route(NamedTuple):
+    """The IP addresses of both ends of a connection."""
+
+    local_host: str
+    remote_host: str
+
+
+def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host with IPv4 first, or raise `socket.gaierror`."""
+    if ":" in host:  # getaddrinfo would drop the interface of a link-local address
+        return [host]
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except UnicodeError:
+        raise socket.gaierror(socket.EAI_NONAME, "Not a valid host name") from None
+    return sorted(dict.fromkeys(str(entry[4][0]) for entry in found), key=lambda ip: ":" in ip)
+
+
+def route_to(host: str, port: int) -> Route:
+    """Return the route to the first address of a host that has one, without sending anything."""
+    errors = []
+    for ip in resolve(dialable_host(host)):
+        try:
+            family, *_, address = socket.getaddrinfo(ip, port)[0]
+            with socket.socket(family, socket.SOCK_DGRAM) as probe:
+                probe.connect(address)
+                return Route(host_of(endpoint_of(probe)), ip)
+        except OSError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def listen_on(host: str, port: int) -> socket.socket:
+    """Open a listening TCP socket. The hosts `*` and `::` accept both IPv4 and IPv6."""
+    if host in ("", "*", "::") and socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    ip = "0.0.0.0" if is_wildcard(host) else resolve(host)[0]
+    family, *_, address = socket.getaddrinfo(ip, port)[0]
+    return socket.create_server(address, family=family)
+
+
+def endpoint_of(sock: socket.socket) -> str:
+    """Return the HOST:PORT to which a socket is bound."""
+    numeric = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+    return format_host_port(*socket.getnameinfo(sock.getsockname(), numeric))
 
 
 def local_address(peer: tuple[str, int] = UNUSED_ADDRESS) -> str:
@@ -68,9 +161,7 @@ def local_address(peer: tuple[str, int] = UNUSED_ADDRESS) -> str:
     >>> local_address(("127.0.0.1", 9))
     '127.0.0.1'
     """
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect(peer)
-        return str(probe.getsockname()[0])
+    return route_to(*peer).local_host
 
 
 def address_towards(endpoint: str) -> str:
@@ -123,10 +214,9 @@ def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str
 
 
 def _accepts_connection(endpoint: str, deadline_s: float) -> bool:
-    host, _, port = endpoint.partition("#")[0].rpartition(":")
     while (remaining_s := deadline_s - time.monotonic()) > 0:
         try:
-            with socket.create_connection((host, int(port)), remaining_s):
+            with socket.create_connection(split_host_port(endpoint), remaining_s):
                 return True
         except OSError:
             time.sleep(max(0.0, min(RETRY_S, deadline_s - time.monotonic())))

@@ -11,7 +11,6 @@ import os
 import platform
 import re
 import shutil
-import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from importlib import metadata
@@ -20,7 +19,7 @@ from typing import Any, Literal
 
 import psutil
 
-from coterie.machine.addresses import parse_listen_address
+from coterie.machine.addresses import listen_on, parse_listen_address
 from coterie.machine.resources import Gpu, MachineResources, achieved_cores, read_resources
 from coterie.machine.throttle import can_throttle
 
@@ -44,6 +43,10 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "safetensors": "0.4",
     "psutil": "6.0",
     "scipy": "1.11",
+    "cryptography": "44",
+    "filelock": "3.16",
+    "spake2": "0.9",
+    "zeroconf": "0.140",
 }
 
 
@@ -169,7 +172,7 @@ def listen_refusal(listen: str) -> str:
     """
     host_and_port = parse_listen_address(listen)
     try:
-        socket.create_server(host_and_port).close()
+        listen_on(*host_and_port).close()
     except OSError as refusal:
         return refusal.strerror or str(refusal)
     return ""

@@ -30,7 +30,13 @@ from coterie.engines.ray.placement import (
     plan_placements,
 )
 from coterie.errors import JobError, JoinError
-from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
+from coterie.machine.addresses import (
+    LOOPBACK_HOSTS,
+    format_host_port,
+    host_of,
+    local_address,
+    split_host_port,
+)
 from coterie.machine.resources import granted_cores, visible_gpus
 
 AccessReply = Literal["accepted", "refused", "silent"]
@@ -159,9 +165,9 @@ def _token_file(env: Mapping[str, str]) -> Path:
 
 def check_listening(address: str) -> None:
     """Raise JoinError if nothing listens at the address."""
-    host, _, port = address.rpartition(":")
+    port = address.rpartition(":")[2]
     try:
-        socket.create_connection((host, int(port)), DIAL_TIMEOUT_S).close()
+        socket.create_connection((host_of(address), int(port)), DIAL_TIMEOUT_S).close()
     except OSError as error:
         raise JoinError(
             f"There is no Ray head at {address} ({error}). Check that the cluster is running, and "
@@ -211,11 +217,10 @@ def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
 
 def listen_address(address: str, listen: str) -> str:
     """Return where to listen for agents. Loopback becomes the address facing the head."""
-    host, _, port = listen.rpartition(":")
+    host, port = split_host_port(listen)
     if host not in LOOPBACK_HOSTS:
         return listen
-    head, _, head_port = address.rpartition(":")
-    return f"{local_address((head, int(head_port)))}:{port}"
+    return format_host_port(local_address(split_host_port(address)), port)
 
 
 def _start_client(action: str, address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:

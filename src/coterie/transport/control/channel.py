@@ -24,6 +24,7 @@ from zmq.auth.thread import ThreadAuthenticator
 from coterie.errors import JoinError, TrainingError
 from coterie.machine.addresses import borrowed_socket
 from coterie.runs.liveness import clear_mark, mark_alive
+from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import (
     MAX_FRAME_BYTES,
@@ -189,7 +190,7 @@ class ControlClient:
     def _run(self, key: JoinKey, identity: str) -> None:
         dealer = self._make_socket(key, identity)
         handshakes = HandshakeMonitor(dealer, on_connection=limit_unsent_bytes)
-        dealer.connect(f"tcp://{self._endpoint}")
+        tcp.connect(dealer, self._endpoint)
         outgoing = self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
         poller = zmq.Poller()

@@ -22,7 +22,7 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.machine.addresses import borrowed_socket
 from coterie.runs.liveness import mark_alive
-from coterie.transport.control import channel
+from coterie.transport.control import channel, tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import encode_refusal
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
@@ -184,7 +184,7 @@ class GuestClient:
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         dealer.reconnect_ivl, dealer.connect_timeout = channel.RECONNECT_MS, CONNECT_TIMEOUT_MS
         handshakes = HandshakeMonitor(dealer)
-        dealer.connect(f"tcp://{endpoint}")
+        tcp.connect(dealer, endpoint)
         outgoing = self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
         poller, next_heartbeat_s = zmq.Poller(), 0.0

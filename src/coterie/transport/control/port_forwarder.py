@@ -17,7 +17,7 @@ import threading
 from contextlib import suppress
 
 from coterie.errors import JobError
-from coterie.machine.addresses import parse_listen_address
+from coterie.machine.addresses import endpoint_of, listen_on, parse_listen_address
 
 LOOPBACK = "127.0.0.1"  # where coordinator and parameter server listen
 SIGNATURE_TIMEOUT_S = 5.0  # for a client to send its first bytes
@@ -38,7 +38,7 @@ def open_listen_socket(address: str) -> socket.socket:
     """
     host_and_port = parse_listen_address(address)
     try:
-        return socket.create_server(host_and_port)
+        return listen_on(*host_and_port)
     except OSError as error:
         raise JobError(
             f"Cannot listen on {address}: {error.strerror or error}. Choose another port with "
@@ -64,7 +64,7 @@ class PortForwarder:
         self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
         self._listen_socket, self._control_port = listen_socket, control_port
         self._server_port = 0
-        self.endpoint = "{}:{}".format(*listen_socket.getsockname())
+        self.endpoint = endpoint_of(listen_socket)
         listen_socket.setblocking(False)
         self._loop = asyncio.SelectorEventLoop()  # on Windows too: it supports add_reader
         self._closing = asyncio.Event()

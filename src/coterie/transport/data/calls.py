@@ -20,6 +20,7 @@ import zmq.asyncio
 from zmq.auth.asyncio import AsyncioAuthenticator
 
 from coterie.errors import CoterieError, JoinError
+from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import LINGER_MS
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
@@ -211,7 +212,7 @@ class CallAnswerer:
         dealer.curve_serverkey = server_public
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         self._handshakes = HandshakeMonitor(dealer)
-        dealer.connect(f"tcp://{forwarder or self._endpoint}")
+        tcp.connect(dealer, forwarder or self._endpoint)
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:

@@ -19,6 +19,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import Aborted, JoinError, TrainingError
+from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import LINGER_MS, Inbox
 from coterie.transport.control.encoding import BadMessage
@@ -201,7 +202,7 @@ class ServerTransport(RelayCollectives):
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         dealer.sndhwm = WINDOW // 2
         handshakes = HandshakeMonitor(dealer)
-        dealer.connect(f"tcp://{self._endpoint}")
+        tcp.connect(dealer, self._endpoint)
         poller = zmq.Poller()
         for source in (handshakes.socket, self._wakeup_reader):
             poller.register(source, zmq.POLLIN)
