@@ -25,6 +25,10 @@ from coterie.runs.event_log import follow, read
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
+# Only the hosts of tests/support/private_network.py may send discovery packets. All other child
+# processes inherit the variable, and this process cannot even import the library.
+os.environ["COTERIE_DISCOVERY"] = "off"
+sys.modules["zeroconf"] = None
 # A shell starts background jobs with SIGINT ignored, which tests of Ctrl-C would inherit.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("coterie", deadline=None, derandomize=True)

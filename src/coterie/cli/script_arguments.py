@@ -11,7 +11,9 @@ import typer
 from typer.core import TyperCommand
 
 # Earlier releases did not have these options, and therefore passed them to the script.
-LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"})
+LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"}).union(
+    {"--invite", "--share-data", "--no-share-data", "--backup-on", "--no-encrypt"}
+)
 COMMON_IN_SCRIPTS = frozenset({"--epochs", "--seed"})  # Libraries often define these for them.
 
 
@@ -21,7 +23,8 @@ class UpCommand(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         own_words = takewhile(lambda word: word != "--", args)
         script, *words = [*dropwhile(lambda word: not word.endswith(".py"), own_words)] or [""]
-        known = {name for each in self.params for name in each.opts if name.startswith("--")}
+        names = (name for each in self.params for name in (*each.opts, *each.secondary_opts))
+        known = {name for name in names if name.startswith("--")}
         options = known.intersection(word.partition("=")[0] for word in words)
         ctx.meta[__name__] = options & LEFT_TO_SCRIPT
         for text in _warnings(Path(script), options):
@@ -30,7 +33,8 @@ class UpCommand(TyperCommand):
 
     def get_params(self, ctx: Any) -> list[Any]:
         left = ctx.meta.get(__name__, set())
-        return [each for each in super().get_params(ctx) if left.isdisjoint(each.opts)]
+        params = super().get_params(ctx)
+        return [each for each in params if left.isdisjoint(each.opts + each.secondary_opts)]
 
 
 def _warnings(script: Path, options: Collection[str]) -> Iterator[str]:

@@ -19,6 +19,7 @@ import typer
 from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, showing_run
 from coterie.cli.data_job import DataOptions, write_data_job
+from coterie.cli.machine_options import MachineOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -71,7 +72,7 @@ JOB_KEYS = {
 
 
 @dataclass(frozen=True)
-class LearnOptions:
+class LearnOptions(MachineOptions):
     """Shortcuts for common job keys. An option that is given overrides the job file.
 
     >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
@@ -129,7 +130,7 @@ class LearnOptions:
                 values["agents"] = len(values["speeds"])
         values["exact"] = self.exact or None
         order = ("epochs", "speeds", "agents", "memory", "strategy", "exact", "name", "seed")
-        return [
+        return super().overrides() + [
             f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
             for name in order
             if values[name] is not None
