@@ -304,6 +304,9 @@ class Job(JobSection):
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
     failure would lose."""
+    backup_on: Annotated[str, Field(min_length=1)] | None = None
+    """The name of an agent on another machine that keeps a recent copy of the run, so that the run
+    can be resumed there if this machine is lost."""
     keep_checkpoints: Annotated[int, Field(strict=True, ge=1)] = 3
     """The number of checkpoints to keep."""
     score_every: Annotated[int, Field(strict=True, ge=1)] = 1

@@ -53,6 +53,7 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
+from coterie.transport.fetch.broker import FetchBroker
 
 TICK_S = 0.1
 HEARTBEAT_S = 2.0
@@ -73,7 +74,9 @@ class CoordinatorProcess:
         self.job = load_job(run_folder / "job.yaml")
         self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
         own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
-        self._control_server = _open_control_server(self.job, run_folder, past_events, own_names)
+        self._control_server, self._broker = _open_control_server(
+            self.job, run_folder, past_events, own_names
+        )
         endpoint = self._control_server.endpoint
         self._recorder = RunRecorder(run_folder, self.job)
         self._agents = create_agents(
@@ -164,6 +167,7 @@ class CoordinatorProcess:
         """End the processes that this one has started, and close its sockets."""
         self._agents.close()
         self._parameter_server.close()
+        self._broker.close()
         self._control_server.close()
         if not self._will_restart:
             remove_keys(self._run_folder)
@@ -289,7 +293,7 @@ class CoordinatorProcess:
 
 def _open_control_server(
     job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
-) -> ControlServer:
+) -> tuple[ControlServer, FetchBroker]:
     """Listen for agents. A restarted coordinator reuses the address and the keys."""
     is_new_run = not past_events
     keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
@@ -300,7 +304,8 @@ def _open_control_server(
         is_new_run=is_new_run,
         own_names=own_names,
     )
-    return ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
+    server = ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
+    return server, FetchBroker(server.port_forwarder, keys, admission)
 
 
 def _previous_endpoint(past_events: Iterable[Event]) -> str:

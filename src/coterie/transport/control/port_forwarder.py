@@ -4,7 +4,7 @@ It reads the first bytes of a connection, which are plaintext, and copies the en
 
 ZeroMQ starts a connection with ten plaintext bytes: 0xFF, the length of the client's identity plus
 one as eight bytes (for ZMTP 1.0), and 0x7F. Clients of the parameter server use the longest
-identity that ZeroMQ allows.
+identity that ZeroMQ allows, and those of the fetch channel use one byte less.
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ class PortForwarder:
         self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
         self._listen_socket, self._control_port = listen_socket, control_port
         self._server_port = 0
+        self.fetch_port = 0  # where the fetch broker listens, if there is one
         self.endpoint = endpoint_of(listen_socket)
         listen_socket.setblocking(False)
         self._loop = asyncio.SelectorEventLoop()  # on Windows too: it supports add_reader
@@ -149,6 +150,8 @@ class PortForwarder:
             target = socket.socket()
             target.setblocking(False)
             port = self._server_port if is_for_server(signature) else self._control_port
+            if int.from_bytes(signature[1:-1], "big") == FETCH_IDENTITY_BYTES + 1:
+                port = self.fetch_port
             with suppress(OSError):
                 await self._loop.sock_connect(target, (LOOPBACK, port))
                 return target
@@ -243,6 +246,7 @@ async def cancel_all(*futures: asyncio.Future[None]) -> None:
 
 SIGNATURE_BYTES = 10
 MAX_IDENTITY_BYTES = 255  # ZeroMQ's limit
+FETCH_IDENTITY_BYTES = 254
 
 
 def padded_identity(name: str) -> bytes:

@@ -1,0 +1,1 @@
+"""Requests for bytes, such as samples and files, through the port of a run. Loads no torch."""

@@ -1,0 +1,145 @@
+"""What both ends of the fetch channel share: the message format, and a thread for the socket."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, Literal
+
+import zmq
+from pydantic import BaseModel
+
+from coterie.errors import CoterieError, quoted
+
+FRAME_BYTES = 1 << 18  # A ping has to wait for the frame that is being sent.
+PING_MS, PING_TIMEOUT_MS = 2_000, 30_000
+TICK_S = 0.25
+
+# It receives the name of the requesting agent and the request, and returns the response.
+Handler = Callable[[str, bytes], bytes]
+
+_LOGGER = logging.getLogger("coterie.fetch")
+
+
+class FetchError(CoterieError):
+    """A request has failed."""
+
+
+class ProviderUnavailable(FetchError):
+    """Nobody provides the service, or the run cannot be reached."""
+
+
+class Header(BaseModel, frozen=True):
+    """The first frame of a message. The other frames are its body."""
+
+    kind: Literal["provide", "request", "response", "error", "unavailable", "probe"]
+    number: int = 0
+    service: str = ""
+    agent: str = ""  # the wanted provider on the way to the broker, and the requester after it
+
+
+def to_frames(header: Header, body: bytes = b"") -> list[Any]:
+    """Return the frames of a message."""
+    view = memoryview(body)
+    parts = (view[start : start + FRAME_BYTES] for start in range(0, len(view), FRAME_BYTES))
+    return [header.model_dump_json().encode(), *parts]
+
+
+def join_body(frames: list[zmq.Frame]) -> bytes:
+    """Return the body that `to_frames` has split."""
+    return b"".join(frame.buffer for frame in frames)
+
+
+class Service:
+    """Runs a handler in a thread of its own, for one request after another."""
+
+    def __init__(self, handler: Handler) -> None:
+        self._handler, self._thread = handler, ThreadPoolExecutor(1, "fetch-service")
+
+    def submit(self, header: Header, body: bytes, reply: Callable[[list[Any]], object]) -> None:
+        """Queue a request. `reply` receives the frames of the response."""
+        with suppress(RuntimeError):  # The process is exiting.
+            self._thread.submit(lambda: reply(self._respond(header, body)))
+
+    def _respond(self, header: Header, body: bytes) -> list[Any]:
+        try:
+            response = self._handler(header.agent, body)
+            return to_frames(Header(kind="response", number=header.number), response)
+        except Exception as error:
+            if not isinstance(error, CoterieError):
+                _LOGGER.exception("A request for %s failed.", header.service)
+            return to_frames(Header(kind="error", number=header.number), quoted(error).encode())
+
+    def close(self) -> None:
+        """Discard the requests that have not started."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+
+class Endpoint(ABC):
+    """Uses a socket from one thread only, because ZeroMQ sockets are not thread-safe."""
+
+    def __init__(self, socket_type: int) -> None:
+        self._context = zmq.Context()
+        self._socket = self._context.socket(socket_type)
+        self._socket.sndhwm = self._socket.rcvhwm = 0  # Callers limit their open requests.
+        self._socket.maxmsgsize = 2 * FRAME_BYTES
+        self._socket.heartbeat_ivl, self._socket.heartbeat_timeout = PING_MS, PING_TIMEOUT_MS
+        self._services: dict[str, Service] = {}
+        self._readers: dict[Any, Callable[[], None]] = {self._socket: self._on_message}
+        self._calls = deque[Callable[[], object]]()
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_writer.setblocking(False)
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="fetch", daemon=True)
+
+    def close(self) -> None:
+        """Disconnect. Calling it again does nothing."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        self._call_soon(lambda: None)
+        self._thread.join()
+        for service in self._services.values():
+            service.close()
+        self._on_close()
+        self._context.destroy(linger=0)
+        self._wakeup_reader.close()
+        self._wakeup_writer.close()
+
+    def _call_soon(self, call: Callable[[], object]) -> None:
+        self._calls.append(call)
+        with suppress(OSError):  # The thread has been woken already, or it has ended.
+            self._wakeup_writer.send(b"\0")
+
+    def _run(self) -> None:
+        readers = {self._wakeup_reader.fileno(): self._run_calls, **self._readers}
+        poller, next_tick_s = zmq.Poller(), 0.0
+        for source in readers:
+            poller.register(source, zmq.POLLIN)
+        while not self._is_closed:
+            for source, _ in poller.poll(int(1000 * TICK_S)):
+                readers[source]()
+            if time.monotonic() >= next_tick_s:
+                next_tick_s = time.monotonic() + TICK_S
+                self._on_tick()
+
+    def _run_calls(self) -> None:
+        self._wakeup_reader.recv(4096)
+        while self._calls:
+            self._calls.popleft()()
+
+    @abstractmethod
+    def _on_message(self) -> None: ...
+
+    @abstractmethod
+    def _on_tick(self) -> None: ...
+
+    @abstractmethod
+    def _on_close(self) -> None: ...

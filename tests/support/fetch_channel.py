@@ -1,0 +1,35 @@
+"""A fetch broker and its clients in the threads of one process."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+from coterie.transport.control.admission import Admission
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.transport.control.port_forwarder import PortForwarder, open_listen_socket
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.client import FetchClient
+
+
+class FetchChannel(ExitStack):
+    """Closes the broker and all clients when its `with` block ends."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.keys, self.endpoint = CoordinatorKeys.make(), "127.0.0.1:0"
+        self.admission = Admission(frozenset({self.keys.join_key.agent_public}))
+        self.start()
+        self.callback(self.stop)
+
+    def start(self) -> None:
+        self._forwarder = PortForwarder(open_listen_socket(self.endpoint), control_port=0)
+        self.endpoint = self._forwarder.endpoint
+        self.broker = FetchBroker(self._forwarder, self.keys, self.admission)
+
+    def stop(self) -> None:
+        self.broker.close()
+        self._forwarder.close()
+
+    def client(self, name: str, key: JoinKey | None = None) -> FetchClient:
+        client = FetchClient(self.endpoint, key or self.keys.join_key, name)
+        return self.enter_context(closing(client))
