@@ -11,7 +11,6 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any, cast
 
 import torch
@@ -89,25 +88,6 @@ def memory_tracker() -> Any:
     from torch.distributed._tools.mem_tracker import MemTracker
 
     return MemTracker()
-
-
-def gloo_group(
-    group_class: Any,
-    store: Any,
-    rank: int,
-    size: int,
-    device: Any,
-    connect_timeout: timedelta,
-    call_timeout: timedelta,
-) -> Any:
-    """Create a `ProcessGroupGloo` on one network device, with separate time-outs."""
-    options = group_class._Options()
-    options._timeout = connect_timeout
-    options._threads = 1  # one thread keeps all calls in order
-    options._devices = [device]
-    group = group_class(store, rank, size, options)
-    group._set_default_timeout(call_timeout)
-    return group
 
 
 def defer_compiler() -> None:

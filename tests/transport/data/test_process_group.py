@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -28,8 +27,8 @@ from coterie.errors import Aborted
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.messages import Heartbeat, Membership, Stop
-from coterie.transport.data import process_group as gloo
-from coterie.transport.data.process_group import SILENCE_S, PeerToPeerTransport, closed_when_silent
+from coterie.transport.data import process_group
+from coterie.transport.data.process_group import PeerToPeerTransport
 from coterie.types import Layout, Message, StepContext
 
 NAMES = ("ann", "bob", "cy")
@@ -241,7 +240,7 @@ def test_only_the_given_address_is_used(address: str) -> None:
         for peer in made:
             peer.close()
     stores = {peer.transport.store_endpoint.partition("#")[0] for peer in made}
-    assert stores < {f"{host}:{port}" for host, port in opened}
+    assert stores == {f"{host}:{port}" for host, port in opened}
     assert {host for host, _ in opened} == {address}
 
 
@@ -249,9 +248,9 @@ def test_a_member_that_comes_late_is_awaited(
     peers: list[Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It may compute for long before it joins."""
-    monkeypatch.setattr(gloo, "GATHER_POLL_S", 0.001)
+    monkeypatch.setattr(process_group, "GATHER_POLL_S", 0.001)
     polled = threading.Event()
-    are_present = gloo._are_present
+    are_present = process_group._are_present
 
     def observed(*args: Any) -> bool:
         is_complete = are_present(*args)
@@ -259,7 +258,7 @@ def test_a_member_that_comes_late_is_awaited(
             polled.set()
         return is_complete
 
-    monkeypatch.setattr(gloo, "_are_present", observed)
+    monkeypatch.setattr(process_group, "_are_present", observed)
     *early, late = peers
     formed = begin_group(early, 1, missing=(late.name,))
     assert polled.wait(DEADLINE_S)
@@ -474,37 +473,3 @@ def test_survivors_of_a_killed_member_form_a_new_group() -> None:
         for survivor in survivors:
             assert survivor.answer() == "begun"
             assert survivor.answer() == 3.0
-
-
-def keeps_alive(connection: socket.socket) -> bool:
-    return bool(connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
-
-
-def test_only_connections_opened_meanwhile_are_watched() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = listener.getsockname()
-        with socket.create_connection(address) as earlier:
-            with closed_when_silent():
-                meanwhile = socket.create_connection(address)
-            with meanwhile, socket.create_connection(address) as later:
-                assert [keeps_alive(each) for each in (earlier, meanwhile, later)] == [0, 1, 0]
-                if hasattr(socket, "TCP_USER_TIMEOUT"):
-                    option = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
-                    assert meanwhile.getsockopt(*option) == 1000 * SILENCE_S
-
-
-@pytest.mark.parametrize("is_reused", [False, True])
-def test_a_connection_may_close_as_soon_as_it_was_listed(monkeypatch, is_reused):
-    list_connections = psutil.Process.net_connections
-
-    def list_then_close(process, kind):
-        found = list_connections(process, kind)
-        os.dup2(file.fileno(), brief.fileno()) if is_reused else brief.close()
-        return found
-
-    with socket.create_server(("127.0.0.1", 0)) as listener, open(os.devnull) as file:
-        with closed_when_silent():
-            brief, lasting = (socket.create_connection(listener.getsockname()) for _ in range(2))
-            monkeypatch.setattr(psutil.Process, "net_connections", list_then_close)
-        with brief, lasting:
-            assert keeps_alive(lasting)

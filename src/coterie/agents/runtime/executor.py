@@ -57,6 +57,7 @@ class AgentTransports:
     ) -> None:
         self._address, self._key, self._own_name, self._inbox = address, key, own_name, inbox
         self._forwarder_endpoint = forwarder_endpoint
+        self.encrypts = True  # The job can turn this off before the first group is formed.
         self.server_transport: ServerTransport | None = None
         self._server_address = ""
         self._active_transport: PeerToPeerTransport | RelayCollectives | None = None
@@ -66,7 +67,7 @@ class AgentTransports:
     @cached_property
     def p2p_transport(self) -> PeerToPeerTransport:
         """The peer-to-peer transport, which listens for other agents from its first use on."""
-        return PeerToPeerTransport(self._address, self._inbox)
+        return PeerToPeerTransport(self._address, self._inbox, self.encrypts)
 
     @property
     def active_transport(self) -> PeerToPeerTransport | RelayCollectives:
@@ -106,7 +107,9 @@ class AgentTransports:
     ) -> PipelineTransport:
         """Return the pipeline of a group of agents, and build it on first use in a membership."""
         if self._pipeline is None:
-            self._pipeline = PipelineTransport(self._address, self._inbox, while_waiting)
+            self._pipeline = PipelineTransport(
+                self._address, self._inbox, while_waiting, self.encrypts
+            )
         if self._pipeline_group != (membership.version, worker_group):
             self._pipeline_group = None
             self._pipeline.form(

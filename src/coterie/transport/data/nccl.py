@@ -1,6 +1,6 @@
 """Sums tensors with NCCL, without moving them off the GPUs.
 
-NCCL needs a separate GPU for each agent. Otherwise Gloo sums them through pinned main memory.
+NCCL needs a separate GPU for each agent. Otherwise they are summed in main memory.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 c10d: Any = dist  # torch has no types for the stores and groups used here
-CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait in Gloo meanwhile
+CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait for the others meanwhile
 # Read once by torch and NCCL, when they connect first.
 ENVIRONMENT = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # torch would end the process when an agent is lost

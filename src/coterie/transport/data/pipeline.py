@@ -8,7 +8,6 @@ that no gradient is written after a batch was aborted.
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -21,8 +20,11 @@ from torch import Tensor, nn
 from coterie.errors import Aborted, JobError
 from coterie.model_split import max_in_flight
 from coterie.transport.control.channel import Inbox
-from coterie.transport.data.address_store import NO_LIMIT
-from coterie.transport.data.process_group import GroupBuilder, call_interruptibly, call_or_abort
+from coterie.transport.data.peer_group import PeerGroup, Work
+from coterie.transport.data.process_group import (
+    GroupBuilder,
+    await_work,
+)
 from coterie.transport.data.stage_passes import StagePasses
 
 HEADER_LENGTH = 128  # integers that announce the tensors for the next stage
@@ -56,11 +58,15 @@ class PipelineTransport:
     """
 
     def __init__(
-        self, address: str, inbox: Inbox, while_waiting: WaitContext = nullcontext
+        self,
+        address: str,
+        inbox: Inbox,
+        while_waiting: WaitContext = nullcontext,
+        encrypts: bool = True,
     ) -> None:
         self._inbox, self._while_waiting = inbox, while_waiting
-        self._builder = GroupBuilder(address, inbox)
-        self._group: Any = None
+        self._builder = GroupBuilder(address, inbox, encrypts)
+        self._group: PeerGroup | None = None
         self.waited_s = 0.0  # for other stages, in the last batch
 
     def form(
@@ -106,16 +112,12 @@ class PipelineTransport:
             raise
         finally:
             self.waited_s = link.waited_s
-            link.close()
 
     def leave(self) -> None:
         """Release the pipeline, which aborts the peers that are waiting for this agent."""
         group, self._group = self._group, None
         if group is not None:
-            # In a thread, as the destructor joins threads that may wait for a silent peer.
-            holder = [group]
-            del group
-            threading.Thread(target=holder.clear, daemon=True).start()
+            group.close()
 
 
 def schedule_1f1b(index: int, num_stages: int, num_micro: int) -> list[tuple[bool, int]]:
@@ -190,11 +192,11 @@ class _StageBatch:
 class _StageLink:
     """Exchanges tensors with the neighbouring stages. Sending never waits, to avoid deadlocks."""
 
-    def __init__(self, group: Any, inbox: Inbox, while_waiting: WaitContext) -> None:
+    def __init__(self, group: PeerGroup, inbox: Inbox, while_waiting: WaitContext) -> None:
         self._group, self._inbox, self._while_waiting = group, inbox, while_waiting
-        self.index, self.size = group.rank(), group.size()
+        self.index, self.size = group.rank, group.size
         self.is_first, self.is_last = self.index == 0, self.index == self.size - 1
-        self._in_flight: list[tuple[Any, Tensor]] = []  # buffers are kept until delivery
+        self._in_flight: list[Work] = []
         self.waited_s = 0.0
 
     def send_outputs(self, num_micro: int, values: Sequence[Tensor]) -> None:
@@ -246,32 +248,25 @@ class _StageLink:
         return num_micro, values, needs_grad
 
     def _receive(self, peer: int, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-        buffer = torch.empty(shape, dtype=dtype)
-        self._group.recv([buffer], peer, 0).wait(NO_LIMIT)
+        buffer = torch.empty(shape, dtype=dtype, device="cpu")
+        await_work(self._group.receive(peer, buffer), self._inbox)
         return buffer
 
     def send(self, peer: int, value: Tensor) -> None:
         """Start sending a tensor. `flush` waits until it is delivered."""
-        buffer = value.detach().cpu().contiguous()
-        work = call_or_abort(lambda: self._group.send([buffer], peer, 0))
-        self._in_flight.append((work, buffer))
-
-    def close(self) -> None:
-        """Drop the references to the group, which a traceback could keep connected."""
-        self._group = None
-        self._in_flight = []
+        self._in_flight.append(self._group.send(peer, value.detach().cpu().contiguous()))
 
     def flush(self) -> None:
         """Wait until everything is delivered."""
         sent, self._in_flight = self._in_flight, []
-        if sent:
-            self._wait(lambda: [work.wait(NO_LIMIT) for work, _ in sent])
+        for work in sent:
+            self._wait(partial(await_work, work, self._inbox))
 
     def _wait(self, call: Callable[[], Any]) -> Any:
         began_s = time.perf_counter()
         try:
             with self._while_waiting():
-                return call_interruptibly(call, self._inbox, "the membership has changed")
+                return call()
         finally:
             self.waited_s += time.perf_counter() - began_s
 

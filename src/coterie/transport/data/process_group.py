@@ -1,6 +1,6 @@
 """The peer-to-peer transport: process groups that are rebuilt when the membership changes.
 
-Gloo carries all operations, except that NCCL sums GPU tensors if each agent has its own GPU. No
+Tensors travel through main memory, except that NCCL sums them if each agent has its own GPU. No
 call has a time limit. Calls wait on the agent's inbox instead, so the coordinator can interrupt
 them when an agent dies, even if the operating system has not noticed. The shape suffix N stands for
 the values of a vector.
@@ -11,29 +11,24 @@ compute for a long time before it takes part. The kernel closes connections to s
 
 from __future__ import annotations
 
-import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-import psutil
 import torch
 from torch import Tensor
 
 from coterie.errors import Aborted
-from coterie.machine.addresses import borrowed_socket
-from coterie.machine.torch_internals import gloo_group
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
-from coterie.transport.data.address_store import NO_LIMIT, AddressStore, AddressStoreServer
+from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
+from coterie.transport.data.peer_group import PeerGroup, Work
+from coterie.transport.data.peer_mesh import CONNECT_TIMEOUT_S, Contact, MeshListener
 
-RELEASE_POLL_S = 1.0  # between checks whether abandoned calls have ended
-CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
 GATHER_POLL_S = 1.0  # after which an abandoned wait for agents ends
 
 
@@ -41,17 +36,17 @@ class PeerToPeerTransport:
     """Collective operations among the agents of one group, interruptible by an urgent message.
 
     `address` is the interface on which other agents reach this one; nothing listens elsewhere.
+    `encrypts` is whether traffic to other machines is encrypted.
     """
 
-    def __init__(self, address: str, inbox: Inbox) -> None:
+    def __init__(self, address: str, inbox: Inbox, encrypts: bool = True) -> None:
         self._address, self._inbox = address, inbox
-        self._builder = GroupBuilder(address, inbox)
+        self._builder = GroupBuilder(address, inbox, encrypts)
         self.store_endpoint = AddressStoreServer(address).endpoint
         self._membership: _Membership | None = None
-        self._groups: dict[tuple[str, ...], Any] = {}  # by agents
+        self._groups: dict[tuple[str, ...], PeerGroup] = {}  # by agents
         self._nccl_groups: dict[tuple[str, ...], NcclGroup | None] = {}  # None: they cannot use it
         self._can_use_nccl = c10d.is_nccl_available()
-        self._abandoned_calls: list[Callable[[], bool]] = []  # each tells whether it has ended
         self.sent_bytes = 0  # before any overhead of the collective operations
 
     def form(
@@ -85,10 +80,12 @@ class PeerToPeerTransport:
 
     def start_all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Any:
         """Start summing the agents' vectors in place, and return a handle for `wait`."""
-        group = self._nccl_group(vector_N, among) if vector_N.is_cuda else None
-        group = group or self._group(among)
+        nccl_group = self._nccl_group(vector_N, among) if vector_N.is_cuda else None
         self.sent_bytes += vector_N.nbytes
-        return call_or_abort(lambda: group.allreduce([vector_N]))
+        if nccl_group is not None:
+            return call_or_abort(lambda: nccl_group.allreduce([vector_N]))
+        buffer_N = _in_main_memory(vector_N)
+        return _InPlace(self._group(among).all_reduce(buffer_N), buffer_N, vector_N)
 
     def stream_all_reduce(self) -> AllReduceStream:
         """Return a stream that starts several sums one by one and waits for all at the end."""
@@ -97,73 +94,62 @@ class PeerToPeerTransport:
 
     def all_gather(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> list[Tensor]:
         """Return the agents' vectors in the group's order. All must have the same length."""
-        group = self._group(among)
-        rows = [torch.empty_like(vector_N) for _ in range(group.size())]
         self.sent_bytes += vector_N.nbytes
-        self.wait(call_or_abort(lambda: group.allgather([rows], [vector_N])))
-        return rows
+        outgoing = [_in_main_memory(vector_N)] * self._group(among).size
+        return self._exchange(outgoing, among, vector_N.device)
 
     def all_to_all(self, parts: tuple[Tensor, ...], among: tuple[str, ...] = ()) -> list[Tensor]:
         """Send part j to agent j, and return the parts for this agent in the group's order."""
-        group = self._group(among)
-        outgoing = torch.cat([part.reshape(-1) for part in parts])
-        sizes, own_size = [part.numel() for part in parts], parts[group.rank()].numel()
-        incoming = outgoing.new_empty(own_size * len(parts))
-        # Empty lists stand for equal sizes.
-        split = ([own_size] * len(parts), sizes) if len(set(sizes)) > 1 else ([], [])
-        self.sent_bytes += outgoing.nbytes
-        self.wait(call_or_abort(lambda: group.alltoall_base(incoming, outgoing, *split)))
-        return list(incoming.view(len(parts), own_size))
+        self.sent_bytes += sum(part.nbytes for part in parts)
+        outgoing = [_in_main_memory(part).view(-1) for part in parts]
+        return self._exchange(outgoing, among, parts[0].device)
 
     def send_receive(self, to: str, origin: str, vector_N: Tensor) -> Tensor:
         """Send a vector to one agent, and receive one of the same length from another."""
-        group, to_rank, origin_rank = self._group(()), self._rank(to), self._rank(origin)
-        received = torch.empty_like(vector_N)
-        self.sent_bytes += vector_N.nbytes
-
-        def send_and_receive() -> None:
-            works = [group.send([vector_N], to_rank, 0), group.recv([received], origin_rank, 0)]
-            for work in works:
-                work.wait(NO_LIMIT)
-
-        self._run_in_thread(send_and_receive)
-        return received
+        sending = self._start_send(to, vector_N)
+        received_N = self.receive(origin, torch.empty_like(vector_N))
+        await_work(sending, self._inbox)
+        return received_N
 
     def send(self, peer: str, vector_N: Tensor) -> None:
         """Send a vector to one agent."""
-        group, rank = self._group(()), self._rank(peer)
-        self.sent_bytes += vector_N.nbytes
-        self._run_in_thread(lambda: group.send([vector_N], rank, 0).wait(NO_LIMIT))
+        await_work(self._start_send(peer, vector_N), self._inbox)
 
     def receive(self, peer: str, into_N: Tensor) -> Tensor:
         """Receive a vector of known length from one agent, in place."""
-        group, rank = self._group(()), self._rank(peer)
-        self._run_in_thread(lambda: group.recv([into_N], rank, 0).wait(NO_LIMIT))
+        buffer_N = _in_main_memory(into_N)
+        self.wait(_InPlace(self._group(()).receive(self._rank(peer), buffer_N), buffer_N, into_N))
         return into_N
 
-    def wait(self, work: Any) -> None:
+    def wait(self, work: NcclWork | _InPlace) -> None:
         """Wait for a collective operation that was started, or raise Aborted if it fails."""
-        if isinstance(work, NcclWork):
-            if not work.done.query():
-                self._run_in_thread(work.done.synchronize)
-            return
-        future = work.get_future()
-        if not future.done():
-            future.add_done_callback(lambda _: self._inbox.notify())
-            if not self._inbox.wait(future.done):
-                self._abandoned_calls.append(future.done)
-                raise Aborted("the membership has changed")
-        call_or_abort(work.wait)
+        if isinstance(work, _InPlace):
+            await_work(work.work, self._inbox)
+            if work.buffer is not work.target:
+                work.target.detach().copy_(work.buffer.detach())
+        elif not work.done.query():
+            call_interruptibly(work.done.synchronize, self._inbox, "the membership has changed")
 
     def leave(self) -> None:
-        """Release the groups. The coordinator interrupts agents that still wait for this one."""
+        """Close the groups, which aborts the agents that still wait for this one."""
         for nccl_group in filter(None, self._nccl_groups.values()):
             nccl_group.abort()
         self._nccl_groups = {}
         groups, self._groups, self._membership = list(self._groups.values()), {}, None
-        calls, self._abandoned_calls = self._abandoned_calls, []
-        if groups:
-            threading.Thread(target=_release, args=(groups, calls), daemon=True).start()
+        for group in groups:
+            group.close()
+
+    def _start_send(self, peer: str, vector_N: Tensor) -> Work:
+        self.sent_bytes += vector_N.nbytes
+        return self._group(()).send(self._rank(peer), _in_main_memory(vector_N))
+
+    def _exchange(
+        self, outgoing: list[Tensor], among: tuple[str, ...], device: torch.device
+    ) -> list[Tensor]:
+        group = self._group(among)
+        incoming = [torch.empty_like(outgoing[group.rank]) for _ in outgoing]
+        await_work(group.all_to_all(outgoing, incoming), self._inbox)
+        return [part.to(device) for part in incoming]
 
     def _require_membership(self) -> _Membership:
         if self._membership is None:
@@ -173,7 +159,7 @@ class PeerToPeerTransport:
     def _rank(self, member: str) -> int:
         return self._require_membership().members.index(member)
 
-    def _group(self, among: tuple[str, ...]) -> Any:
+    def _group(self, among: tuple[str, ...]) -> PeerGroup:
         """Return the group of all agents or of those in `among`, and build it on first use."""
         prefix, members, me, store_endpoint, _ = self._require_membership()
         participants = _participants(members, among)
@@ -226,14 +212,13 @@ class PeerToPeerTransport:
         """Return whether `can_do` is true on all of these agents."""
         return bool(self.all_reduce(torch.tensor([float(not can_do)]), participants) == 0)
 
-    def _run_in_thread(self, call: Callable[[], Any]) -> None:
-        # Gloo has no futures for send and recv, and may block where they start; nor has NCCL.
-        try:
-            call_interruptibly(call, self._inbox, "the membership has changed")
-        except CallAbandoned as abandoned:
-            thread = abandoned.thread
-            self._abandoned_calls.append(lambda: not thread.is_alive())
-            raise
+
+class _InPlace(NamedTuple):
+    """An operation on a buffer in main memory, whose result belongs in `target`."""
+
+    work: Work
+    buffer: Tensor
+    target: Tensor
 
 
 class _Membership(NamedTuple):
@@ -269,24 +254,17 @@ def _participants(members: tuple[str, ...], among: tuple[str, ...]) -> tuple[str
     return tuple(m for m in members if m in among) if among else members
 
 
-def _release(groups: list[Any], abandoned_calls: list[Callable[[], bool]]) -> None:
-    """Drop the last references to groups, in a thread of its own.
-
-    A group's destructor joins threads that may wait for a silent peer, in whichever thread drops
-    the last reference, which may be held by a traceback. So groups with an abandoned call are kept
-    until that has ended, at the latest when the peer disconnects or its machine is silent.
-    """
-    while not all(has_ended() for has_ended in abandoned_calls):
-        time.sleep(RELEASE_POLL_S)
-    groups.clear()
+def _in_main_memory(tensor: Tensor) -> Tensor:
+    return tensor.cpu().contiguous()
 
 
-class CallAbandoned(Aborted):
-    """The caller stopped waiting. The call continues in its thread until a connection closes."""
-
-    def __init__(self, reason: str, thread: threading.Thread) -> None:
-        super().__init__(reason)
-        self.thread = thread
+def await_work(work: Work, inbox: Inbox) -> None:
+    """Wait for an operation, and raise Aborted if it fails or an urgent message arrives first."""
+    if not work.done():
+        work.add_done_callback(lambda _: inbox.notify())
+        if not inbox.wait(work.done):
+            raise Aborted("the membership has changed")
+    call_or_abort(work.result)
 
 
 class GroupBuilder:
@@ -295,9 +273,8 @@ class GroupBuilder:
     `address` is the interface on which other agents reach this one.
     """
 
-    def __init__(self, address: str, inbox: Inbox) -> None:
-        self._device = c10d.ProcessGroupGloo.create_device(hostname=address)
-        self._inbox = inbox
+    def __init__(self, address: str, inbox: Inbox, encrypts: bool = True) -> None:
+        self._address, self._inbox, self._encrypts = address, inbox, encrypts
         self._stores: dict[str, AddressStore] = {}  # free connections, by endpoint
         self._opened_stores: list[AddressStore] = []  # torch does not keep them alive
 
@@ -317,19 +294,25 @@ class GroupBuilder:
 
     def build(
         self, endpoint: str, prefix: str, members: tuple[str, ...], me: str, abort_reason: str
-    ) -> Any:
+    ) -> PeerGroup:
         """Build a group whose agents meet in a store under `prefix`, or raise Aborted."""
 
         def interruptibly(call: Callable[[], Any]) -> Any:
             return call_interruptibly(call, self._inbox, abort_reason)
 
-        with closed_when_silent(), self._connected(endpoint, abort_reason) as store:
-            group_store = c10d.PrefixStore(prefix, store)
-            interruptibly(lambda: group_store.set(f"present/{me}", ""))
-            while not interruptibly(lambda: _are_present(group_store, members)):
+        rank, keys = members.index(me), [f"{prefix}/contact/{name}" for name in members]
+        listener = call_or_abort(lambda: MeshListener(self._address, self._encrypts))
+
+        def connect() -> PeerGroup:
+            contacts = [Contact.model_validate_json(store.get(key)) for key in keys]
+            return PeerGroup(rank, len(members), listener.connect(contacts, rank))
+
+        with closing(listener), self._connected(endpoint, abort_reason) as store:
+            interruptibly(lambda: store.set(keys[rank], listener.contact.model_dump_json()))
+            while not interruptibly(lambda: _are_present(store, keys)):
                 continue
-            rank, size = members.index(me), len(members)
-            return interruptibly(lambda: self._make_group(group_store, rank, size))
+            group: PeerGroup = interruptibly(connect)
+            return group
 
     def connect(
         self, endpoint: str, call: Callable[[Any], None], abort_reason: str, timeout_s: float
@@ -349,25 +332,21 @@ class GroupBuilder:
         yield store
         self._stores[endpoint] = store
 
-    def _make_group(self, store: Any, rank: int, size: int) -> Any:
-        timeout = timedelta(seconds=CONNECT_TIMEOUT_S)
-        return gloo_group(c10d.ProcessGroupGloo, store, rank, size, self._device, timeout, NO_LIMIT)
 
-
-def _are_present(store: Any, members: tuple[str, ...]) -> bool:
+def _are_present(store: Any, keys: list[str]) -> bool:
     """Return whether all agents have arrived to form the group. Some may still be computing."""
     try:
-        store.wait([f"present/{name}" for name in members], timedelta(seconds=GATHER_POLL_S))
+        store.wait(keys, timedelta(seconds=GATHER_POLL_S))
     except c10d.DistStoreError:
         return False
     return True
 
 
 def call_or_abort(call: Callable[[], Any]) -> Any:
-    """Return a call's result. torch reports a lost peer as RuntimeError, which becomes Aborted."""
+    """Return a call's result, or raise Aborted if a socket or torch reports a lost peer."""
     try:
         return call()
-    except RuntimeError as error:
+    except (OSError, RuntimeError) as error:
         raise Aborted(f"an agent has left: {str(error).splitlines()[0]:.120}") from error
 
 
@@ -376,7 +355,8 @@ def call_interruptibly(
 ) -> Any:
     """Run a blocking call in a thread, and return its result.
 
-    Raises CallAbandoned if an urgent message arrives first, or after the time-out.
+    Raises Aborted if an urgent message arrives first, or after the time-out. The call then
+    continues in its thread until a connection closes.
     """
     results: list[tuple[Any, Exception | None]] = []
 
@@ -387,43 +367,10 @@ def call_interruptibly(
             results.append((None, error))
         inbox.notify()
 
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
+    threading.Thread(target=run, daemon=True).start()
     if not inbox.wait(lambda: bool(results), timeout_s):
-        raise CallAbandoned(abort_reason, thread)
+        raise Aborted(abort_reason)
     value, error = results[0]
     if error is not None:
         raise error
     return value
-
-
-SILENCE_S = 60
-PROBE_S = 15  # between probes of an idle connection
-# By name, as not every system has all of them.
-TCP_OPTIONS = {
-    "TCP_KEEPIDLE": PROBE_S,
-    "TCP_KEEPALIVE": PROBE_S,  # the same on macOS
-    "TCP_KEEPINTVL": PROBE_S,
-    "TCP_KEEPCNT": SILENCE_S // PROBE_S - 1,
-    "TCP_USER_TIMEOUT": 1000 * SILENCE_S,  # for data that nobody confirms
-}
-
-
-@contextmanager
-def closed_when_silent() -> Iterator[None]:
-    """Make the connections opened within the block close after a minute of silence."""
-    process = psutil.Process()
-    before = set(process.net_connections("tcp"))
-    yield
-    for connection in set(process.net_connections("tcp")) - before:
-        if connection.fd >= 0 and connection.raddr:  # Windows reports no descriptors
-            with suppress(OSError):  # another thread has closed it since
-                _limit_silence(connection.fd)
-
-
-def _limit_silence(descriptor: int) -> None:
-    with borrowed_socket(descriptor) as connection:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in TCP_OPTIONS.items():
-            if (option := getattr(socket, name, None)) is not None:
-                connection.setsockopt(socket.IPPROTO_TCP, option, value)
