@@ -99,7 +99,7 @@ def test_a_learner_steps_as_plain_pytorch_does(optimizer: Any) -> None:
 def test_agents_on_gpus_learn_together(
     desk: Any, on_processors: dict[str, Tensor], strategy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On one GPU they share it, and Gloo sums; with two, NCCL does."""
+    """On one GPU they share it, and sum in main memory. With two, NCCL sums."""
     monkeypatch.setenv("NCCL_DEBUG", "INFO")
     finished = desk.train(job(desk, "gpus", strategy=strategy))
     assert finished.code == 0, finished.err

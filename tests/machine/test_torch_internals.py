@@ -7,7 +7,6 @@ import inspect
 import re
 import subprocess
 import sys
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -177,13 +176,6 @@ def test_memory_is_tracked_without_being_allocated():
     with mode, internals.memory_tracker() as tracker:
         module(torch.empty(10**12, 1))
     assert tracker.get_tracker_snapshot("peak")[torch.device("cpu")]["Total"] >= 8 * 10**12
-
-
-def test_a_gloo_group_takes_its_options():
-    kind, hour = torch.distributed.ProcessGroupGloo, timedelta(hours=1)
-    device, store = kind.create_device(hostname="127.0.0.1"), torch.distributed.HashStore()
-    group = internals.gloo_group(kind, store, 0, 1, device, timedelta(seconds=5), hour)
-    assert (group.options._timeout, group.options._threads) == (hour, 1)
 
 
 def test_a_float16_matrix_is_applied_in_float32():

@@ -134,7 +134,7 @@ def total(pair: list[Peer], size: int = 3) -> list[list[float]]:
     return [vector_N.tolist() for vector_N in vectors]
 
 
-def test_gpus_are_summed_by_nccl_and_all_else_by_gloo(pair: list[Peer]) -> None:
+def test_gpus_are_summed_by_nccl_and_all_else_in_main_memory(pair: list[Peer]) -> None:
     form(pair, OWN)
     assert total(pair) == [[2.0] * 3] * 2
     assert sorted(Nccl.summed) == [1, 1, 3, 3], "a probe comes first"
@@ -149,7 +149,7 @@ def test_nccl_listens_on_the_agents_interface_alone(pair: list[Peer]) -> None:
 
 
 @pytest.mark.parametrize("devices", [("cuda 1", "cuda 1"), ("cuda 1", "cpu"), ()])
-def test_gpus_that_are_shared_or_missing_are_summed_by_gloo(
+def test_gpus_that_are_shared_or_missing_are_summed_in_main_memory(
     pair: list[Peer], devices: tuple[str, ...]
 ) -> None:
     form(pair, devices)
@@ -171,7 +171,7 @@ def test_streamed_gradients_are_summed_by_nccl(pair: list[Peer]) -> None:
     assert {4, 2} < set(Nccl.summed)
 
 
-def test_where_nccl_fails_on_one_member_all_use_gloo_from_then_on(
+def test_where_nccl_fails_on_one_member_all_use_main_memory_from_then_on(
     pair: list[Peer], capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.transport.data.nccl.CONNECT_TIMEOUT_S", 0.1)

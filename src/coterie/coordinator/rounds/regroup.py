@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
@@ -53,6 +54,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
         _note_holders(run, present)
     if run.has_begun:
         run.progress.late_members |= set(present) - set(membership.group.members)
+    warn_of_nccl(run, [membership.members[name].hello for name in present])
     group = _next_group(run, present, at_once, must_sync)
     membership.group = group.model_copy(update={"only_probes": only_probes})
     membership.is_aborted, membership.abort_reported_at_s = False, None

@@ -15,6 +15,8 @@ import torch.distributed as dist
 import zmq
 from torch.distributed.distributed_c10d import Store
 
+from coterie.machine.addresses import format_host_port
+from coterie.transport.control import tcp
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import is_key
 
@@ -47,8 +49,10 @@ class AddressStoreServer:
         self._socket = _configure(_CONTEXT.socket(zmq.ROUTER))
         self._socket.curve_server = True  # it never sends its public key: clients have to know it
         self._socket.curve_secretkey = secret_key
-        port = self._socket.bind_to_random_port(f"tcp://{address}")
-        self.endpoint = f"{address}:{port}#{public_key.hex()}"
+        self._socket.ipv6 = ":" in address
+        self._socket.bind(f"tcp://{format_host_port(address, '*')}")
+        port = self._socket.last_endpoint.decode().rpartition(":")[2]
+        self.endpoint = f"{format_host_port(address, port)}#{public_key.hex()}"
         threading.Thread(target=self._serve, daemon=True).start()
 
     def _serve(self) -> None:
@@ -111,7 +115,7 @@ class AddressStore(Store):
         self._poller = zmq.Poller()
         for source in (self._socket, self._handshakes.socket):
             self._poller.register(source, zmq.POLLIN)
-        self._socket.connect(f"tcp://{address}")
+        tcp.connect(self._socket, address)
 
     # torch calls these from C++, where values are bytes; two of them have other names there.
 

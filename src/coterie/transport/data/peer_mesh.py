@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from pydantic import BaseModel
 
+from coterie.machine.addresses import listen_on
 from coterie.transport.data.peer_channel import PeerChannel
 
 CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
@@ -54,8 +55,7 @@ class MeshListener:
     """An agent's port and private key while one group is formed."""
 
     def __init__(self, address: str, encrypts: bool) -> None:
-        family, *_, local = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
-        self._listener = socket.create_server(local, family=family, backlog=socket.SOMAXCONN)
+        self._listener = listen_on(address, 0)
         self._listener.setblocking(False)
         self._private_key = X25519PrivateKey.generate()
         self.contact = Contact(

@@ -163,15 +163,16 @@ class PeerToPeerTransport:
         """Return the group of all agents or of those in `among`, and build it on first use."""
         prefix, members, me, store_endpoint, _ = self._require_membership()
         participants = _participants(members, among)
-        if participants not in self._groups:
-            self._groups[participants] = self._builder.build(
+        groups = self._groups  # An abandoned thread must not add to a later membership.
+        if participants not in groups:
+            groups[participants] = self._builder.build(
                 store_endpoint,
                 "/".join((prefix, *participants)),
                 participants,
                 me,
                 f"the group of {', '.join(participants)} was not formed",
             )
-        return self._groups[participants]
+        return groups[participants]
 
     def _nccl_group(self, vector_N: Tensor, among: tuple[str, ...]) -> NcclGroup | None:
         """Return the NCCL group of these agents, or None if they cannot use NCCL."""
