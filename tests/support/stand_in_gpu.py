@@ -3,6 +3,8 @@
 Its tensors compute on the CPU, but say that they are on `cuda:0`, and meet tensors of the CPU as
 CUDA's do: with an error, except where one is copied into the other. It has one thread and no
 kernels, so it shows where something was left on the wrong device, and nothing about time.
+It can also be `xpu` or `mps`. It then offers only that backend's functions, and as `mps` it refuses
+float64.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-GPU = torch.device("cuda", 0)
+TOTAL_BYTES, USED_BYTES = 8 << 30, 1 << 28
 aten = torch.ops.aten
 BETWEEN_DEVICES = {
     *(aten.copy_.default, aten._to_copy.default, aten._foreach_copy_.default),
@@ -32,11 +34,13 @@ class GpuTensor(Tensor):
 
     held: Tensor
     __torch_function__ = torch._C._disabled_torch_function_impl
-    device = GPU  # type: ignore[assignment]
+    device = torch.device("cuda", 0)  # type: ignore[assignment]
     is_cuda, is_cpu, is_meta = True, False, False  # type: ignore[assignment]
 
     @staticmethod
     def __new__(cls, held: Tensor) -> GpuTensor:
+        if cls.device.type == "mps" and held.dtype == torch.float64:
+            raise TypeError("MPS does not support float64")
         # Autograd has no thread for CUDA here, but computes for `meta` in that of the caller.
         made = Tensor._make_wrapper_subclass(
             cls,
@@ -106,12 +110,13 @@ class _Operations(TorchDispatchMode):
 
 
 class _DeviceNames(TorchFunctionMode):
-    """Completes `cuda` to `cuda:0`, for which torch would ask the driver."""
+    """Replaces the stand-in's name with `cuda:0`, for which torch does not ask the driver."""
 
     def __torch_function__(self, call: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         def complete(value: Any) -> Any:
-            is_name = isinstance(value, str | torch.device) and str(value) == "cuda"
-            return GPU if is_name and call is not torch.device else value
+            names = GpuTensor.device.type, str(GpuTensor.device)
+            is_name = isinstance(value, str | torch.device) and str(value) in names
+            return torch.device("cuda", 0) if is_name and call is not torch.device else value
 
         named = {key: complete(value) for key, value in (kwargs or {}).items()}
         copies = call in (torch.tensor, torch.as_tensor)
@@ -120,14 +125,50 @@ class _DeviceNames(TorchFunctionMode):
         return made if device is None else made.to(device)  # torch would copy it by itself
 
 
+def _backend_functions(kind: str) -> dict[str, Any]:
+    generator = torch.Generator()
+    padding = torch.zeros(28 if kind == "mps" else 0, dtype=torch.uint8)  # its state is longer
+    common = {
+        "get_rng_state": lambda device=None: torch.cat([padding, generator.get_state()]),
+        "set_rng_state": lambda state, device=None: generator.set_state(
+            state[len(padding) :].clone()
+        ),
+        "manual_seed": generator.manual_seed,
+        "empty_cache": tuple,
+    }
+    if kind == "mps":
+        return common | {
+            "synchronize": tuple,
+            "recommended_max_memory": lambda: TOTAL_BYTES,
+            "driver_allocated_memory": lambda: USED_BYTES,
+        }
+    properties = SimpleNamespace(uuid="1", has_fp64=True, total_memory=TOTAL_BYTES)
+    return common | {
+        "default_generators": (generator,),
+        "manual_seed_all": generator.manual_seed,
+        "is_initialized": lambda: True,
+        "is_bf16_supported": lambda including_emulation=True: True,
+        "current_device": lambda: 0,
+        "current_stream": lambda: SimpleNamespace(synchronize=tuple),
+        "get_device_properties": lambda device=None: properties,
+        "mem_get_info": lambda device=None: (TOTAL_BYTES - USED_BYTES, TOTAL_BYTES),
+        "memory_reserved": lambda device=None: USED_BYTES,
+        "max_memory_reserved": lambda device=None: USED_BYTES,
+    }
+
+
 @contextlib.contextmanager
-def stand_in_gpu() -> Iterator[pytest.MonkeyPatch]:
-    """In this thread, `cuda` is the stand-in."""
+def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
+    """In this thread, the stand-in is the machine's accelerator."""
     with pytest.MonkeyPatch.context() as patch, _Operations(), _DeviceNames():
+        patch.delenv("COTERIE_DEVICE", raising=False)
+        patch.setattr(GpuTensor, "device", torch.device(kind, 0))
+        for each in ("cuda", "mps", "xpu"):
+            patch.setattr(GpuTensor, f"is_{each}", each == kind)
         patch.setattr(torch.cuda, "_lazy_init", lambda: None)
-        patch.setattr(torch.cuda, "is_initialized", lambda: True)
-        patch.setattr("torch.cuda.random.device_count", lambda: 1)
-        patch.setattr(torch.cuda, "current_device", lambda: 0)
-        patch.setattr(torch.cuda, "current_stream", lambda: SimpleNamespace(synchronize=tuple))
-        patch.setattr(torch.cuda, "default_generators", (torch.Generator(),))
+        patch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(kind))
+        stream = SimpleNamespace(is_capturing=bool)
+        patch.setattr(torch.accelerator, "current_stream", lambda: stream)
+        for name, function in _backend_functions(kind).items():
+            patch.setattr(torch.get_device_module(kind), name, function)
         yield patch

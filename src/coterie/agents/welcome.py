@@ -14,6 +14,7 @@ from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
+from coterie.machine.addresses import doctor_advice
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.resources import granted_cores, machine_id
 from coterie.machine.torch_device import device_free_bytes, device_id, free_bytes
@@ -55,7 +56,7 @@ def receive_welcome(
     if not isinstance(welcome, Welcome):
         raise JoinError(
             f"No coordinator at {coordinator} accepted this key. Check the address, and copy "
-            "join.key again."
+            f"join.key again. {doctor_advice(coordinator)}"
         )
     return welcome
 

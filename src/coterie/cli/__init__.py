@@ -22,6 +22,7 @@ from coterie.cli import (
     containers,
     dashboard,
     deploy,
+    doctor,
     evaluate,
     finetune,
     init,
@@ -125,7 +126,7 @@ for command in (
     *(init.init, init.schema, init.examples, train.demo, train.train, train.federate, join.join),
     *(predict.predict, predict.export, serve.serve, evaluate.evaluate, dashboard.dashboard),
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
-    *(inspect_run.graph, inspect_run.doctor, inspect_run.plot, inspect_run.track),
+    *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
     *(finetune.finetune, chat.chat),
 ):

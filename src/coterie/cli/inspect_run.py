@@ -1,4 +1,4 @@
-"""The commands that read a run without changing it, and `doctor`, which checks the machine."""
+"""The commands that read a run without changing it."""
 
 from __future__ import annotations
 
@@ -25,25 +25,6 @@ from coterie.cli.output import (
 )
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.errors import EXIT_FAILED, JobError
-
-
-def doctor(
-    listen: Annotated[
-        str,
-        typer.Option(metavar="HOST:PORT", help="Check whether a run could listen on this address."),
-    ] = "127.0.0.1:0",
-    as_json: AsJson = False,
-) -> None:
-    """Check this machine for problems and suggest fixes.
-
-    Exits with 1 if it finds a problem that would make runs fail.
-    """
-    with command_output(as_json) as write_output:
-        from coterie.machine.doctor import examine
-
-        diagnosis = examine(listen)
-        write_output(diagnosis.as_dict(), diagnosis.lines())
-        raise typer.Exit(0 if diagnosis.is_healthy else 1)
 
 
 def explain(

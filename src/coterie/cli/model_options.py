@@ -49,7 +49,7 @@ class ModelOptions:
     device: Annotated[
         str,
         typer.Option(
-            help="The device to compute on, such as `cpu` or `cuda:0`. Defaults to a GPU if "
+            help="The device to compute on, such as `cpu`, `mps` or `cuda:0`. Defaults to a GPU if "
             "there is one."
         ),
     ] = ""

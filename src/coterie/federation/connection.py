@@ -21,6 +21,7 @@ from coterie.federation.messages import (
     Offer,
 )
 from coterie.federation.terms import Terms
+from coterie.machine.addresses import doctor_advice
 from coterie.runs.event_text import format_duration, printable
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
 from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
@@ -103,7 +104,7 @@ class FederationConnection:
                 self._say(f"The federation says: {printable(message.text)}")
         raise OutOfReach(
             f"The federation at {self._endpoint} has been unreachable for "
-            f"{format_duration(absent_s)}. Check the address, and that the federation is running."
+            f"{format_duration(absent_s)}. {doctor_advice(self._endpoint)}"
         )
 
     def close(self) -> None:

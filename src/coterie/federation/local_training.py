@@ -28,7 +28,7 @@ from coterie.federation.messages import GroupRates
 from coterie.federation.schedule import apply_rates
 from coterie.federation.shared_values import SharedValues
 from coterie.machine.precision import slow_dtype_warning
-from coterie.machine.torch_device import best_device
+from coterie.machine.torch_device import best_device, device_for
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.keras import KerasParts
@@ -48,9 +48,11 @@ class LocalTrainer:
     def __init__(self, job: Job, task: IndexedTask, optimizer: MakeOptimizer | None = None) -> None:
         assert job.federation is not None
         assert job.optimizer is not None
-        self.job, self.settings, self._device = job, job.federation, best_device()
+        self.job, self.settings = job, job.federation
         with initial_seed(job.seed):
-            self.model = task.build().to(self._device)
+            model = task.build()
+            self._device = device_for(model, best_device())
+            self.model = model.to(self._device)
         if warning := slow_dtype_warning(self.model):
             print(f"{WARNING_PREFIX}{warning}", file=sys.stderr, flush=True)
         for package in job.privacy.packages if job.privacy else ():

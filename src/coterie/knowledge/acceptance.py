@@ -48,7 +48,7 @@ def mean_gain(before_S: Tensor, after_S: Tensor) -> tuple[float, float]:
     >>> mean_gain(torch.tensor([0.0, 1.0]), torch.tensor([1.0, 4.0]))
     (2.0, 1.0)
     """
-    gain_S = after_S.double() - before_S.double()
+    gain_S = after_S.cpu().double() - before_S.cpu().double()
     num = gain_S.numel()
     error = float(gain_S.std()) / math.sqrt(num) if num > 1 else 0.0
     return float(gain_S.mean()), error if num else math.nan

@@ -180,7 +180,7 @@ def _losses(
         [column[c] for c in targets_B.tolist()], device=targets_B.device
     )
     with torch.no_grad():
-        return -calibrated_log_likelihood(predict(inputs_B), target_columns_B).double()
+        return -calibrated_log_likelihood(predict(inputs_B), target_columns_B).cpu().double()
 
 
 def _relative_knowledge(
@@ -192,7 +192,7 @@ def _relative_knowledge(
     theirs_B = _losses(student, predict, classes)
     if theirs_B is None or own_B is None or not bool(theirs_B.isfinite().all()):
         return None
-    targets_B = student.examples()[1]
+    targets_B = student.examples()[1].cpu()
     frequency_C = targets_B.bincount(minlength=len(student.classes)).double() / len(targets_B)
     return _share_of_knowledge(-frequency_C[targets_B].log(), theirs_B, own_B)
 
@@ -228,7 +228,7 @@ def _nearest_mean_loss(student: Student, other: Student) -> Tensor:
     """
     inputs_B, targets_B = student.examples()
     with torch.no_grad():
-        features_BD = other.features(inputs_B).double()
+        features_BD, targets_B = other.features(inputs_B).cpu().double(), targets_B.cpu()
     features_BD = (features_BD - features_BD.mean(0)) / features_BD.std().clamp(min=1e-12)
     means_CD, count_C = class_means(features_BD, targets_B, len(student.classes))
     logits_BC = nearness(features_BD, means_CD).masked_fill(count_C == 0, -math.inf)

@@ -227,7 +227,7 @@ def _respond(model: Any, prepared: FinetuningJob) -> str:
 
 
 def _free_memory() -> None:
-    import torch
+    from coterie.machine.torch_device import empty_cache
 
     gc.collect()
-    torch.cuda.empty_cache()  # Agents in other processes cannot use what this one has cached.
+    empty_cache()  # Agents in other processes cannot use what this one has cached.

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import EXIT_FAILED
+from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_import import import_torch
@@ -60,7 +61,7 @@ def run_stage_agent(
         await CallAnswerer(offer["address"], key, name, about, forwarder).run(worker.respond)
         watching.cancel()
 
-    asyncio.run(run())
+    run_with_sockets(run())
     return "the coordinator has ended"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import socket
 import time
 from collections.abc import Iterator, Mapping
@@ -175,8 +176,13 @@ def address_towards(endpoint: str) -> str:
     except OSError as error:
         raise JoinError(
             f"There is no route to the coordinator at {endpoint} ({error.strerror or error}). Use "
-            "the address that the run printed."
+            f"the address that the run printed. {doctor_advice(endpoint)}"
         ) from error
+
+
+def doctor_advice(endpoint: str) -> str:
+    """Return the sentence with which an error about a connection ends."""
+    return f"Run `coterie doctor {shlex.quote(endpoint)}` to find the cause."
 
 
 @contextmanager

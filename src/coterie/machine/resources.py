@@ -25,6 +25,7 @@ import psutil
 from coterie.errors import CoterieError
 
 ROOT = Path("/")
+DEVICE_VARIABLE = "COTERIE_DEVICE"
 VISIBLE_GPUS_VARIABLE = "CUDA_VISIBLE_DEVICES"
 NVIDIA_SMI_TIMEOUT_S = 20.0  # a sleeping driver takes seconds to respond
 MIB = 1024**2
@@ -202,12 +203,19 @@ def gpus() -> tuple[Gpu, ...]:
     return tuple(_gpu(line) for line in answer.stdout.splitlines() if line.strip())
 
 
+def requested_device(environment: Mapping[str, str] = os.environ) -> str:
+    """Return the type of device that the user has chosen, or "" to use the best one."""
+    return environment.get(DEVICE_VARIABLE, "").strip().lower()
+
+
 def visible_gpus(environment: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the CUDA identifiers of the GPUs that child processes may use.
 
     >>> visible_gpus({"CUDA_VISIBLE_DEVICES": "2,3"}), visible_gpus({"CUDA_VISIBLE_DEVICES": "-1"})
     (('2', '3'), ())
     """
+    if requested_device(environment) not in ("", "cuda"):
+        return ()
     value = environment.get(VISIBLE_GPUS_VARIABLE)
     if value is None:
         return tuple(map(str, range(len(gpus()))))

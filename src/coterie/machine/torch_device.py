@@ -3,20 +3,79 @@
 from __future__ import annotations
 
 import errno
+import functools
+import logging
 import re
 import time
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any
 
 import psutil
 import torch
+from torch import Tensor, nn
 
+from coterie.errors import JobError
 from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
-from coterie.machine.resources import memory_available_bytes
+from coterie.machine.resources import DEVICE_VARIABLE, memory_available_bytes, requested_device
+
+_LOGGER = logging.getLogger(__name__)
 
 
 def best_device() -> str:
-    """Return "cuda" if a GPU is available, and "cpu" otherwise."""
-    return "cuda" if torch.cuda.is_available() else "cpu"
+    """Return the type of this machine's accelerator, such as "cuda", "mps" or "xpu", or "cpu".
+
+    Raises JobError if `COTERIE_DEVICE` names a device that is not available.
+    """
+    if (wanted := requested_device()) == "cpu":
+        return wanted
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    found = accelerator.type if accelerator else "cpu"
+    if wanted not in ("", found):
+        raise JobError(
+            f"{DEVICE_VARIABLE} is {wanted!r:.40}, but PyTorch offers no such type of device here. "
+            f"Unset the variable, or set it to {' or '.join(sorted({'cpu', found}))}."
+        )
+    return found
+
+
+def has_float64(device: str | torch.device) -> bool:
+    """Return whether a device supports float64. Apple's GPUs and some of Intel's do not."""
+    kind = torch.device(device).type
+    return (
+        bool(torch.xpu.get_device_properties(device).has_fp64) if kind == "xpu" else kind != "mps"
+    )
+
+
+def has_bfloat16(device: str) -> bool:
+    """Return whether a device is an accelerator that reports hardware support for bfloat16."""
+    is_supported = getattr(_backend(device), "is_bf16_supported", None)
+    return bool(is_supported and is_supported(including_emulation=False))
+
+
+def device_for(model: nn.Module, device: str) -> str:
+    """Return `device`, or "cpu" if the model has float64 tensors that the device cannot hold."""
+    tensors = chain(model.parameters(), model.buffers())
+    if has_float64(device) or all(
+        t.dtype not in (torch.float64, torch.complex128) for t in tensors
+    ):
+        return device
+    _warn_of_float64(device)
+    return "cpu"
+
+
+@functools.cache
+def _warn_of_float64(device: str) -> None:
+    _LOGGER.warning(
+        "The model uses float64, which %s does not support. It runs on the CPU.", device
+    )
+
+
+def move_tensor(tensor: Tensor, device: str | torch.device) -> Tensor:
+    """Move data to a device, and convert float64 to float32 if the device requires it."""
+    must_narrow = tensor.dtype == torch.float64 and not has_float64(device)
+    return (tensor.float() if must_narrow else tensor).to(device)
 
 
 def free_bytes(device: str) -> int:
@@ -31,62 +90,130 @@ def free_bytes(device: str) -> int:
 
 def device_free_bytes(device: str) -> int:
     """Return the memory of a device that no process uses."""
-    return torch.cuda.mem_get_info()[0] if device.startswith("cuda") else memory_available_bytes()
+    backend = _backend(device)
+    if backend is torch.cpu:
+        return memory_available_bytes()
+    if backend is torch.mps:  # It shares main memory, of which Metal grants only a part.
+        granted_bytes = torch.mps.recommended_max_memory() - used_bytes(device)
+        return max(0, min(granted_bytes, memory_available_bytes()))
+    try:
+        return int(backend.mem_get_info(device)[0])
+    except RuntimeError:
+        if backend is not torch.xpu:  # Some of Intel's GPUs cannot report their free memory.
+            raise
+        return int(backend.get_device_properties(device).total_memory) - used_bytes(device)
 
 
 def used_bytes(device: str) -> int:
     """Return the memory of a device that this process uses."""
-    return (
-        torch.cuda.memory_reserved(device)
-        if device.startswith("cuda")
-        else psutil.Process().memory_info().rss
-    )
+    if (backend := _backend(device)) is torch.cpu:
+        return psutil.Process().memory_info().rss
+    if backend is torch.mps:
+        return torch.mps.driver_allocated_memory()
+    return int(backend.memory_reserved(device))
 
 
 def peak_bytes(device: str) -> int:
     """Return the most memory of a device that this process has used."""
-    return (
-        torch.cuda.max_memory_reserved(device)
-        if device.startswith("cuda")
-        else peak_resident_bytes()
-    )
+    if (backend := _backend(device)) is torch.cpu:
+        return peak_resident_bytes()
+    if backend is torch.mps:  # It records no peak, but it keeps freed memory in its cache.
+        return used_bytes(device)
+    return int(backend.max_memory_reserved(device))
+
+
+def empty_cache() -> None:
+    """Make the accelerator's cached memory available to other processes."""
+    if device := active_accelerator():
+        _backend(device).empty_cache()
 
 
 def device_id(device: str) -> str:
-    """Return a string that tells the devices of one machine apart.
+    """Return a device's type, followed by a string that tells it from others of that type.
 
     >>> device_id("cpu")
     'cpu'
     """
-    return f"cuda {torch.cuda.get_device_properties(0).uuid}" if device == "cuda" else device
+    if device not in ("cuda", "xpu"):
+        return device
+    return f"{device} {getattr(_backend(device).get_device_properties(0), 'uuid', 0)}"
+
+
+def active_accelerator() -> str | None:
+    """Return the type of the accelerator if this process uses it, without initialising it."""
+    if (accelerator := torch.accelerator.current_accelerator()) is None:
+        return None
+    is_initialized = getattr(_backend(accelerator.type), "is_initialized", None)  # not in MPS
+    is_active = is_initialized() if is_initialized else best_device() != "cpu"
+    return accelerator.type if is_active else None
 
 
 def device_time_s() -> float:
-    """Wait for the GPU's current stream, then return the time of a monotonic clock.
+    """Wait for the accelerator's current stream, then return the time of a monotonic clock.
 
     Other streams, such as NCCL's, keep running.
 
     >>> device_time_s() <= device_time_s()
     True
     """
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        torch.cuda.current_stream().synchronize()
+    if device := active_accelerator():
+        backend = _backend(device)
+        (backend if backend is torch.mps else backend.current_stream()).synchronize()
     return time.perf_counter()
 
 
+@dataclass(frozen=True)
+class AcceleratorGenerator:
+    """The default random generator of an accelerator. MPS does not expose it as an object."""
+
+    device: str
+
+    def get_state(self) -> Tensor:
+        """Return a copy of the state."""
+        state: Tensor = _backend(self.device).get_rng_state(self.device)
+        return state
+
+    def set_state(self, state: Tensor) -> None:
+        """Set the state."""
+        _backend(self.device).set_rng_state(state, self.device)
+
+    def seeded_state(self, seed: int) -> Tensor:
+        """Return the state that a seed produces, and leave the generator as it is."""
+        current = AcceleratorGenerator(torch.device(self.device).type)
+        before = current.get_state()
+        _backend(self.device).manual_seed(seed)
+        seeded = current.get_state()
+        current.set_state(before)
+        return seeded
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the CPU and the active accelerator. This is much faster than `torch.manual_seed`."""
+    torch.default_generator.manual_seed(seed)
+    if device := active_accelerator():
+        _backend(device).manual_seed(seed)
+
+
 def fork_random_state() -> AbstractContextManager[None]:
-    """Return a context that restores the random state of the CPU and the active GPU on exit.
+    """Return a context that restores the random state of the CPU and the active accelerator.
 
     >>> with fork_random_state():
     ...     _ = torch.manual_seed(0)
     """
-    is_gpu_in_use = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    return torch.random.fork_rng([torch.cuda.current_device()] if is_gpu_in_use else [])
+    if device := active_accelerator():
+        return torch.random.fork_rng([device], device_type=device)
+    return torch.random.fork_rng([])
+
+
+def _backend(device: str) -> Any:
+    """Return a module such as `torch.cuda`, for what `torch.accelerator` lacks in PyTorch 2.9."""
+    return torch.get_device_module(device)
 
 
 # Texts of torch's allocators, and of loaders whose worker the kernel has killed.
 _MESSAGES = re.compile(
     r"can't allocate memory|not enough memory|out of memory|bad_alloc|ALLOC_FAILED"
+    r"|OUT_OF_(DEVICE|HOST)_MEMORY|Invalid buffer size"
     r"|DataLoader worker \(pid.*killed by signal: Killed",
     re.IGNORECASE,
 )

@@ -30,7 +30,7 @@ from coterie.config.task_specs import (
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.errors import CheckpointError, JobError, quoted
-from coterie.machine.torch_device import best_device, fork_random_state
+from coterie.machine.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.torch_internals import COMPILED_PREFIX
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
@@ -305,8 +305,8 @@ def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights
 def _move(module: nn.Module, device: str | None) -> nn.Module:
     """Move a module to a device, or raise `JobError` if the device is unavailable."""
     try:
-        return module.to(device or best_device())
-    except (RuntimeError, AssertionError) as error:
+        return module.to(device or device_for(module, best_device()))
+    except (RuntimeError, AssertionError, TypeError) as error:
         raise JobError(
             f"torch cannot use the device {device!r} here ({quoted(error):.200}). Choose another, "
             "such as cpu."

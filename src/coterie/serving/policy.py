@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.machine.torch_device import move_tensor
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.torch_model import name_outputs
 from coterie.tasks.environments import Spaces, games
@@ -61,8 +62,7 @@ class ActionDecoder:
             return chosen_B
         if isinstance(self._layout, Choices):
             return self._actions_A.to(chosen_B.device)[chosen_B.long().flatten()]
-        bounds_4X = self._bounds_4X.float() if chosen_B.is_mps else self._bounds_4X
-        offset_X, scale_X, low_X, high_X = bounds_4X.to(chosen_B.device).unbind()
+        offset_X, scale_X, low_X, high_X = move_tensor(self._bounds_4X, chosen_B.device).unbind()
         scaled_BX = offset_X + scale_X * chosen_B.reshape(-1, len(offset_X))
         actions_BX = torch.minimum(torch.maximum(scaled_BX, low_X), high_X)
         actions_BX = actions_BX.round() if self._is_whole else actions_BX

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.errors import JobError
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_device import fork_random_state, seed_generators
 from coterie.tasks.language_model.seeds import named_seed
 
 Forward = Callable[[], Any]  # calls the whole model
@@ -39,9 +39,7 @@ def private_random_state() -> Iterator[None]:
 def seeded(seed: int, name: object) -> Iterator[None]:
     """Draw random numbers that depend only on a seed and a name, and therefore not on the split."""
     with private_random_state():
-        torch.default_generator.manual_seed(named_seed(seed, name))
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            torch.cuda.manual_seed(named_seed(seed, name))
+        seed_generators(named_seed(seed, name))
         yield
 
 

@@ -14,6 +14,7 @@ from coterie.machine.torch_device import (
     device_free_bytes,
     device_id,
     device_time_s,
+    empty_cache,
     peak_bytes,
     used_bytes,
 )
@@ -64,7 +65,7 @@ class AgentService:
         device, duty = self._context.device, self._context.duty.fraction
         flops_per_s, read_bytes_per_s = measure_speed(device)
         release_freed_memory()
-        torch.cuda.empty_cache()
+        empty_cache()
         group = memory_group_id() if device == "cpu" else 0
         report = AgentReport(
             device=f"{machine_id()} {device_id(device)} {group}",

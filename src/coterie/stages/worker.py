@@ -119,7 +119,7 @@ class StageWorker:
 
 
 def _set_up_thread(num_threads: int, device: torch.device) -> None:
-    if device.type == "cuda" and device.index is not None:
-        torch.cuda.set_device(device)
+    if device.type != "cpu" and device.index:
+        torch.accelerator.set_device_index(device.index)
     torch.set_num_threads(num_threads)
     torch.set_flush_denormal(True)  # Denormals, as in decayed moments, are slow.

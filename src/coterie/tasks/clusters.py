@@ -313,7 +313,7 @@ class Clusters(DatasetTask):
         cluster_model, device = cast(ClusterModel, model), device_of(model)
         with eval_mode(model):
             costs = [
-                cluster_model.energy(x.to(device)).double().cpu()
+                cluster_model.energy(x.to(device)).cpu().double()
                 for x in self.held_out.input_batches()
             ]
             loss = torch.cat(costs).mean().item()

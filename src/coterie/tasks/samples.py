@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
 from coterie.errors import JobError
+from coterie.machine.torch_device import move_tensor
 from coterie.machine.torch_internals import BatchNorm, tree_leaves
 from coterie.tasks.columns import Columnar, ColumnDataset
 from coterie.tasks.keras import keep_mask, wrap_keras_model
@@ -279,7 +280,7 @@ def to_device(data: Any, device: torch.device) -> Any:
     """
     match data:
         case Tensor():
-            return keep_mask(data, data.to(device), lambda mask: mask.to(device))
+            return keep_mask(data, move_tensor(data, device), lambda mask: mask.to(device))
         case _ if callable(getattr(data, "to", None)):  # batches of graphs or packed sequences
             return data.to(device)
         case Mapping():

@@ -8,6 +8,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.torch_device import has_float64
 from coterie.machine.torch_internals import foreach_norm
 
 
@@ -47,7 +48,7 @@ class LearnedBuffers:
         weights_B = weight * ((norms_B != self._norms_B) & norms_B.isfinite()).double()
         weights_L = weights_B[self.learned]
         buffers = [self._tensor(index) for index in self.learned]
-        values_N = torch.cat([buffer.detach().reshape(-1).double() for buffer in buffers]).cpu()
+        values_N = torch.cat([buffer.detach().reshape(-1).cpu().double() for buffer in buffers])
         weights_N = weights_L.repeat_interleave(torch.tensor([b.numel() for b in buffers]))
         return torch.cat([weights_L, torch.where(weights_N > 0, weights_N * values_N, 0.0)])
 
@@ -58,7 +59,7 @@ class LearnedBuffers:
         for buffer, weight, sum_N in zip(buffers, total[:num].tolist(), parts, strict=True):
             if weight > 0:
                 with torch.no_grad():
-                    buffer.copy_((sum_N / weight).view(buffer.shape))
+                    buffer.copy_((sum_N / weight).view(buffer.shape).to(buffer.dtype))
         self._norms_B = self._measure()
 
     def _tensor(self, index: int) -> Tensor:
@@ -71,4 +72,6 @@ class LearnedBuffers:
         if not self._places:
             return torch.empty(0)
         buffers = [self._tensor(index).detach() for index in range(len(self))]
+        if not has_float64(buffers[0].device):
+            buffers = [buffer.cpu() for buffer in buffers]
         return torch.stack(foreach_norm(buffers, 2, torch.float64)).cpu()

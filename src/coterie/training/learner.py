@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
 from coterie.machine.precision import slow_dtype, slow_dtype_warning
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_device import device_for, fork_random_state
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,
@@ -82,10 +82,12 @@ class ModelLearner:
     """A model that is trained with its own torch optimizer."""
 
     def __init__(self, setup: LearnerSetup) -> None:
-        self.setup, self.task = setup, setup.task
         own_loop = setup.user_loop
         with initial_seed(setup.seed):  # every agent starts from the same weights
-            self.model = (own_loop.model if own_loop else setup.task.build()).to(setup.device)
+            model = own_loop.model if own_loop else setup.task.build()
+            setup = replace(setup, device=device_for(model, setup.device))
+            self.model = model.to(setup.device)
+        self.setup, self.task = setup, setup.task
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
         trainable = [p for p in self.model.parameters() if p.requires_grad]

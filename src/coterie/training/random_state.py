@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.machine.torch_device import AcceleratorGenerator
+
 
 class RandomState:
     """A state of the global random generators that is active within a `with` block.
@@ -31,11 +33,9 @@ class RandomState:
 
     def __init__(self, device: str, generator_states: Sequence[Tensor] = ()) -> None:
         self._own_states = generator_states
-        self._generators = [torch.default_generator]
-        if torch.device(device).type == "cuda":
-            index = torch.device(device).index
-            index = torch.cuda.current_device() if index is None else index
-            self._generators.append(torch.cuda.default_generators[index])
+        is_accelerator = torch.device(device).type not in ("cpu", "meta")
+        self._accelerators = [AcceleratorGenerator(device)] if is_accelerator else []
+        self._generators: list[Any] = [torch.default_generator, *self._accelerators]
         self._states = [generator.get_state() for generator in self._generators]
         self._process_states: list[Tensor] = []
         self._python_states: _PythonStates | None = None  # None until first use
@@ -56,8 +56,8 @@ class RandomState:
         digest = hashlib.sha256(repr(parts).encode()).digest()
         number = int.from_bytes(digest[:7], "big")
         self._states = [
-            torch.Generator(generator.device).manual_seed(number).get_state()
-            for generator in self._generators
+            torch.Generator().manual_seed(number).get_state(),
+            *(generator.seeded_state(number) for generator in self._accelerators),
         ]
         self.release()
         numpy_state = np.random.RandomState(number % 2**32).get_state()
@@ -83,9 +83,9 @@ class RandomState:
         Older checkpoints hold a list, which contains only torch's states.
         """
         fields = state if isinstance(state, Mapping) else {"torch": state}
-        states = fields["torch"]
-        kept = self._states[len(states) :]
-        self._states = [state.clone() for state in states[: len(self._states)]] + kept
+        for index, saved in enumerate(fields["torch"][: len(self._states)]):
+            if saved.shape == self._states[index].shape:  # CUDA's state means nothing to MPS
+                self._states[index] = saved.clone()
         self._load_own(fields.get("model", ()))
         if "numpy" in fields:
             self.release()

@@ -9,11 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import torch
-
 from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
-from coterie.machine.torch_device import free_bytes, is_out_of_memory
+from coterie.machine.torch_device import empty_cache, free_bytes, is_out_of_memory
 from coterie.tasks.references import remedy_for
 from coterie.tracebacks import describe_error, root_of, traceback_of
 from coterie.training.learner import ModelLearner
@@ -63,11 +61,8 @@ def with_fitting_batch(
         return message
     traceback.clear_frames(_raised_by(error).__traceback__)  # their variables hold the memory
     gc.collect()
-    device = "cpu"
-    if torch.cuda.is_available():
-        torch.cuda.empty_cache()
-        device = "cuda"
-    fraction = fitting_fraction(learner, batch, free_bytes(device))
+    empty_cache()
+    fraction = fitting_fraction(learner, batch, free_bytes(learner.setup.device))
     return message.model_copy(update={"fitting_fraction": fraction})
 
 

@@ -33,7 +33,7 @@ from coterie.errors import CheckpointError, JobError
 from coterie.former_names import with_former_attributes
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.precision import slow_dtype_warning
-from coterie.machine.torch_device import best_device
+from coterie.machine.torch_device import best_device, device_for
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.tasks.passes import Streamed
 from coterie.training.serialization import copy_to_cpu, pack_state, unpack_state
@@ -52,11 +52,12 @@ class ScriptAgent(ABC):
 
     def __init__(self) -> None:
         self._registered = RegisteredState()
+        self._model_device: str | None = None
 
     @property
     def device(self) -> str:
         """The device of the prepared model and batches."""
-        return best_device()
+        return self._model_device or best_device()
 
     @property
     @abstractmethod
@@ -199,6 +200,7 @@ class ScriptAgent(ABC):
         self.things = replace(
             prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
         )
+        self._model_device = device_for(self.things.model, best_device())
         self.things.model.to(self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start

@@ -84,8 +84,13 @@ def batch_norm(layer: nn.SyncBatchNorm, inputs: Tensor, part: BatchPart) -> Tens
     moments = torch.stack([torch.ones_like(mean_C), mean_C, var_C + mean_C.square()])
     sums = _sum(moments * own_count, part)
     count = max(1.0, sums[0, 0].item())
-    mean_C = (sums[1] / count).to(values)
-    var_C = (sums[2] / count - (sums[1] / count).square()).clamp(min=0).to(values)
+    mean_C = (sums[1] / count).to(values.dtype).to(values.device)
+    var_C = (
+        (sums[2] / count - (sums[1] / count).square())
+        .clamp(min=0)
+        .to(values.dtype)
+        .to(values.device)
+    )
     _update_running_statistics(layer, mean_C.detach(), var_C.detach() * count / max(1, count - 1))
     outputs = (values - mean_C.view(shape)) * (var_C + layer.eps).rsqrt().view(shape)
     if layer.weight is not None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from coterie.machine.event_loop import run_with_sockets
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
 from coterie.serving.open import open_model
@@ -65,7 +66,7 @@ def run_joined_replica(
             worker.on_hang = on_hang
             await CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.respond)
 
-    asyncio.run(run())
+    run_with_sockets(run())
     return "the server has ended"
 
 

@@ -17,7 +17,7 @@ from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.base_model import locate
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
-from coterie.machine.torch_device import device_free_bytes, used_bytes
+from coterie.machine.torch_device import device_free_bytes, empty_cache, has_bfloat16, used_bytes
 from coterie.model_split import Shard
 from coterie.serving.generation.base_engine import model_context_tokens
 from coterie.serving.generation.request import GenerationError
@@ -61,7 +61,7 @@ class GenerationStage:
         if vars(self).pop("shard", None) is not None:
             gc.collect()
             release_freed_memory()
-            torch.cuda.empty_cache()
+            empty_cache()
 
     @command
     def load(self, request: Message) -> Message:
@@ -181,5 +181,4 @@ class GenerationStage:
 def _compute_dtype(source: ModelSource, bits: int, device: str) -> torch.dtype:
     """Compute in bfloat16 on a GPU if the model was made for it. Most CPUs are slow in 16 bits."""
     is_narrow = bits <= 16 and source.config.get("dtype") == "bfloat16"
-    is_fast = device.startswith("cuda") and torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.bfloat16 if is_narrow and is_fast else torch.float32
+    return torch.bfloat16 if is_narrow and has_bfloat16(device) else torch.float32

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import JobError
+from coterie.machine.torch_device import has_float64
 from coterie.tasks.hooks import Progress
 from coterie.tasks.lightning.schedules import ModuleSchedules
 
@@ -190,7 +191,7 @@ def _reduction_name(name: str, reduction: Reduction) -> str:
 def _to_tensor(name: str, value: Any) -> Tensor:
     if isinstance(value, Tensor) and value.numel() == 1:
         found = value.detach().clone().reshape(())
-        return found.float() if found.device.type == "mps" else found.double()  # MPS has no float64
+        return found.double() if has_float64(found.device) else found.float()
     if isinstance(value, Real):
         return torch.tensor(float(value), dtype=torch.float64)
     kind = f"a tensor of {value.numel()}" if isinstance(value, Tensor) else type(value).__name__

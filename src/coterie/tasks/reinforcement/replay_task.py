@@ -158,7 +158,7 @@ class Replay:
     def set_errors(self, positions: NDArray[np.intp], errors_N: Tensor) -> None:
         """Update the priorities of these transitions from their TD errors."""
         if self._priority:
-            found = (errors_N.double().abs().cpu().numpy() + MIN_ERROR) ** self._priority
+            found = (errors_N.cpu().double().abs().numpy() + MIN_ERROR) ** self._priority
             self._priorities[positions] = found
             self._highest = max(self._highest, float(found.max()))
 

@@ -54,15 +54,21 @@ class Admission:
         """Return the reason for refusing an agent, or "" if it is admitted."""
         if self.guest_key is None or key != self.guest_key or identity in self.admitted_ids:
             return ""
-        if now_s > self.guest_until_s:
-            return (
-                f"The temporary key expired {(now_s - self.guest_until_s) / 60:.1f} minutes ago. "
-                "Ask the owner of the run for a new one."
-            )
+        if reason := self.expiry(key, now_s):
+            return reason
         self.admitted_ids.add(identity)
         with suppress(OSError):  # A full disk must not stop the run. The next admission retries.
             self._save()
         return ""
+
+    def expiry(self, key: bytes, now_s: float) -> str:
+        """Return a refusal if a key has expired, or "". This admits nobody."""
+        if key != self.guest_key or now_s <= self.guest_until_s:
+            return ""
+        return (
+            f"The temporary key expired {(now_s - self.guest_until_s) / 60:.1f} minutes ago. "
+            "Ask the owner of the run for a new one."
+        )
 
     def name_refusal(self, name: str, key: bytes) -> str:
         """Return the reason why an agent may not use a name, or "" if it may.

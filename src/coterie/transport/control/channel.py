@@ -22,7 +22,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
-from coterie.machine.addresses import borrowed_socket
+from coterie.machine.addresses import borrowed_socket, doctor_advice
 from coterie.runs.liveness import clear_mark, mark_alive
 from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
@@ -49,6 +49,7 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
+from coterie.transport.control.probe import PROBE_REQUEST, encode_response
 
 # ZeroMQ pings idle connections and reconnects if no reply comes. TCP alone would wait for minutes.
 PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
@@ -242,7 +243,7 @@ class ControlClient:
         elif result is Handshake.WRONG_LISTENER and not self._was_accepted:
             self._give_up(
                 f"Another run or another program is listening on {self._endpoint}. Check the "
-                "address, and copy the run's join.key again."
+                f"address, and copy the run's join.key again. {doctor_advice(self._endpoint)}"
             )
 
     def _receive(self, frames: list[bytes]) -> None:
@@ -273,7 +274,7 @@ class ControlClient:
             self.last_received_s = time.monotonic()
             self._give_up(
                 f"There was no message from the coordinator at {self._endpoint} for "
-                f"{COORDINATOR_TIMEOUT_S:.0f} s. Check that it is running and reachable."
+                f"{COORDINATOR_TIMEOUT_S:.0f} s. {doctor_advice(self._endpoint)}"
             )
 
     def _give_up(self, reason: str) -> None:
@@ -317,7 +318,7 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
     if reply is None:
         raise JoinError(
             f"No coordinator that knows this key responded at {endpoint} within {timeout_s:.0f} "
-            "s. Check the address, and copy join.key again."
+            f"s. {doctor_advice(endpoint)}"
         )
 
 
@@ -361,6 +362,10 @@ class ControlServer:
                 return None
             identity, frames = first.bytes, [frame.bytes for frame in rest]
             key = str(rest[-1].get("User-Id")).encode() if rest else b""
+            if frames == [PROBE_REQUEST]:
+                response = encode_response(self._admission.expiry(key, time.monotonic()))
+                self._socket.send_multipart([identity, response])
+                continue
             refusal = self._admission.refusal(identity, key, time.monotonic())
             if not refusal:
                 break

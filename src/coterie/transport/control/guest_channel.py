@@ -28,6 +28,7 @@ from coterie.transport.control.encoding import encode_refusal
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
+from coterie.transport.control.probe import PROBE_REQUEST, encode_response
 
 CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
@@ -121,6 +122,9 @@ class GuestServer:
             return None
         with suppress(OSError, zmq.ZMQError):  # the connection is gone
             self._forwarder.mark_read(_source_port(chunk))
+        if chunk.bytes == PROBE_REQUEST:
+            self._socket.send_multipart([connection, encode_response(is_federation=True)])
+            return None
         if chunk.bytes.startswith(_OF_AGENTS):
             refusal = encode_refusal(
                 "This is a federation, which accepts only guests. Add --data FILE."

@@ -1,0 +1,55 @@
+"""`coterie doctor --self-test` passes on a correct stand-in, and fails on a faulty one."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.launch import self_test
+from tests.support import stand_in_gpu as gpu
+
+aten = torch.ops.aten
+
+
+@pytest.fixture(autouse=True)
+def _few_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(self_test, "NUM_STEPS", 2)
+
+
+def test_a_correct_device_passes() -> None:
+    with gpu.stand_in_gpu("mps"):
+        result = CliRunner().invoke(app, ["doctor", "--self-test"])
+    assert result.exit_code == 0, result.output
+    assert "Training on mps agrees with the CPU" in result.output
+
+
+def test_the_report_says_when_no_gpu_was_tested(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COTERIE_DEVICE", "cpu")
+    assert "none was tested" in self_test.run_self_test().lines()[-1]
+
+
+def test_wrong_and_missing_kernels_fail_the_checks_that_use_them() -> None:
+    compute = gpu.compute
+
+    def faulty(op, args, kwargs):
+        is_on_gpu = args and isinstance(args[0], gpu.GpuTensor)
+        if is_on_gpu and op is aten.native_layer_norm.default:
+            raise NotImplementedError("no such kernel")
+        result = compute(op, args, kwargs)
+        if is_on_gpu and op is aten.tanh_backward.default:
+            result.held.mul_(1.1)
+        return result
+
+    with gpu.stand_in_gpu("xpu") as patch:
+        patch.setattr(gpu, "compute", faulty)
+        result = CliRunner().invoke(app, ["doctor", "--self-test", "--json"])
+    failed = {
+        c["name"]: c["detail"] for c in json.loads(result.stdout)["checks"] if not c["passed"]
+    }
+    assert result.exit_code == 1
+    assert failed.pop("convolution, BatchNorm").startswith("relative error")
+    assert failed == {"attention, LayerNorm": "NotImplementedError: no such kernel"}
