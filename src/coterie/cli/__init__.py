@@ -28,6 +28,7 @@ from coterie.cli import (
     init,
     inspect_run,
     join,
+    pairings,
     plan,
     predict,
     runs,
@@ -52,7 +53,7 @@ COMMANDS_BY_SECTION = {
         "audit",
         "graph",
     ),
-    "Train on several machines": ("up", "join", "federate", "doctor"),
+    "Train on several machines": ("up", "join", "pairings", "federate", "doctor"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }
@@ -128,7 +129,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
-    *(finetune.finetune, chat.chat),
+    *(finetune.finetune, chat.chat, pairings.pairings),
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)
 app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)

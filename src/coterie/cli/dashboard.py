@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from coterie.monitor.dashboard.catalog import RunCatalog
     from coterie.serving.http.endpoint import Endpoint
 
+SCREEN_HEADER = "screen header"  # the kind of an event that is shown but never logged
 PACKAGES = ("starlette", "orjson", "prometheus_client", "uvicorn")
 DEFAULT_PORT = 8900
 VARIABLES = "COTERIE_DASHBOARD_"  # followed by HOST, PORT, TOKEN or TOKEN_FILE
@@ -170,7 +171,7 @@ def showing_run(
     """Yield a callback that shows a run's events on the screen, and in a dashboard if wanted."""
     from rich.console import Console
 
-    from coterie.monitor.screen import PlainScreen, Screen, choose_screen
+    from coterie.monitor.screen import LiveScreen, PlainScreen, Screen, choose_screen
 
     @cache  # The screen opens at the first event, so that a rejected job draws nothing.
     def screen() -> Screen:
@@ -181,7 +182,10 @@ def showing_run(
     def show(event: dict[str, Any]) -> None:
         if has_dashboard and event["kind"] == "run":
             show_run(Path(event["folder"]))
-        screen().show(event)
+        if event["kind"] != SCREEN_HEADER:
+            screen().show(event)
+        elif isinstance(live := screen(), LiveScreen):
+            live.header = event["text"]
 
     with ExitStack() as stack, open_dashboard(has_dashboard, write_output) as show_run:
         yield show

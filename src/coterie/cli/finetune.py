@@ -199,11 +199,11 @@ def finetune(
             warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
             write_output({"job": str(path), "warnings": prepared.notes}, warnings)
             return
-        job = load_job(path)
+        job = options.with_invitation(load_job(path), options.changed_keys)
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         comparison = _Comparison.start(job, resume_path, prepared, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, comparison.finish)
+        run_job(job, runs, resume_path, screen, write_output, comparison.finish, options.invite)
 
 
 def _prepare(model: str, data: Path, options: FinetuneOptions) -> FinetuningJob:
@@ -213,6 +213,8 @@ def _prepare(model: str, data: Path, options: FinetuneOptions) -> FinetuningJob:
     task, overrides = options.task(model, data), options.overrides()
     if options.dry_run and (options.resume or options.resume_from or options.dashboard):
         raise JobError("--dry-run starts no run to resume or to show. Remove one of the options.")
+    if options.dry_run and options.invite:
+        raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
     for package in ("transformers", *([] if options.full else ["peft"])):
         require_package(package, "coterie finetune")
     return finetuning_job(job_name(data), task, overrides)
@@ -268,7 +270,8 @@ def _serve_options(job: Job) -> list[str]:
         "--memory": job.agents.memory and f"{job.agents.memory / 1e9:g}GB",
         "--bits": getattr(job.task, "bits", None),
     }
-    return [text for name, value in options.items() if value for text in (name, str(value))]
+    given = [text for name, value in options.items() if value for text in (name, str(value))]
+    return [*given, "--invite"] if job.agents.remote else given
 
 
 def _labelled(texts: Mapping[str, str]) -> list[str]:

@@ -101,13 +101,55 @@ class LendOptions(GuestOptions):
         ),
     ] = False
     memory: Memory = None
+    at: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Use the code at this address instead of searching the local network, for "
+            "example through a VPN or an SSH tunnel.",
+        ),
+    ] = ""
+    stay: Annotated[
+        bool,
+        typer.Option(
+            "--stay",
+            help="Also join the owner's later runs that invite, with the same options. Without a "
+            "code, use the stored pairings.",
+        ),
+    ] = False
+
+    @property
+    def is_guest(self) -> bool:
+        return self.data is not None or self.edge is not None
+
+    def agent_arguments(self) -> list[str]:
+        """Return the options of an agent as command-line arguments.
+
+        >>> LendOptions(allow=["timm"], threads=2, accept_code=True, stay=True).agent_arguments()
+        ['--threads=2', '--allow=timm', '--accept-code']
+        """
+        values = {name: getattr(self, name) for name in ("root", "threads", "memory", "runs")}
+        given = [
+            f"--{n}={value}" for n, value in values.items() if value != getattr(LendOptions, n)
+        ]
+        given += [f"--allow={module}" for module in self.allow or ()]
+        return [*given, "--accept-code"] if self.accept_code else given
 
 
 @expand_options(LendOptions)
 def join(
     endpoint: Annotated[
-        str, typer.Argument(metavar="HOST:PORT", help="The address that the run printed.")
-    ],
+        str,
+        typer.Argument(
+            metavar="CODE|HOST:PORT",
+            help="The code or the address that the run printed.",
+            show_default=False,
+        ),
+    ] = "",
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="WORDS", help="The rest of a code that is typed with spaces."),
+    ] = None,
     key: KeyOption = None,
     name: Annotated[
         str | None, typer.Option(help="The name of this agent. Defaults to the host name.")
@@ -117,36 +159,93 @@ def join(
 ) -> None:
     """Add this machine to a run, a federation or a server.
 
-    Use the address and key that `coterie up`, `coterie federate` or `coterie serve --listen`
-    printed. A guest of a federation passes `--data`, and keeps its model in the `--runs` folder.
+    Use the code that a command with `--invite` printed, or else the run's address and key. A guest
+    of a federation passes `--data`, and keeps its model in the `--runs` folder.
 
+        coterie join 7-maple-river
+        coterie join 7-maple-river --stay
         coterie join 192.0.2.7:7000 --key join.key --root path/to/code
     """
     with command_output(as_json=False):
-        parse_join_address(endpoint)
-        os.environ.update(limit_environment(options.memory))
-        if options.data is not None or options.edge:
-            if options.accept_code or name:
-                raise JobError(_NOT_FOR_GUESTS)
-            join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
+        target = " ".join([endpoint, *(words or ())])
+        is_address = ":" in target or key is not None
+        _check_options(target, is_address, name, options)
+        if options.stay:
+            _stay(target, name, options)
             return
-        pid, _, duty = beside.partition("@")
-        watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
-        from coterie.machine.throttle import DutyCycle
+        os.environ.update(limit_environment(options.memory))
+        if not is_address:
+            endpoint, key = _redeem(target, _choose_name(name), options)
+        if options.is_guest:
+            join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
+        else:
+            _join_as_agent(endpoint, key, name, options, beside)
 
-        rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
-        if not int(pid):
-            _check_access(endpoint, join_key, agent_name, options.wait)
-        import_torch(AGENT_MODULE)
-        from coterie.agents import process as agent
 
-        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
-        join_settings = agent.JoinSettings(
-            *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
-            serve=_serve,
-            is_preemptible=True,
+def _check_options(target: str, is_address: bool, name: str | None, options: LendOptions) -> None:
+    """Raise JobError for invalid options, before they can use up a code."""
+    if not (target or options.stay):
+        raise JobError("Name the run to join. Pass the code or the address that it printed.")
+    if is_address and (options.stay or options.at):
+        raise JobError(
+            "--stay and --at need a code instead of an address and a key. Start the run with "
+            "--invite, and use: coterie join CODE --at HOST:PORT"
         )
-        raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
+    if is_address or options.at:
+        parse_join_address(options.at or target)
+    limit_environment(options.memory)
+    if options.is_guest and (options.accept_code or name):
+        raise JobError(_NOT_FOR_GUESTS)
+    if options.is_guest and options.stay:
+        raise JobError("A guest has to agree to each federation separately. Remove --stay.")
+
+
+def _redeem(code: str, name: str, options: LendOptions) -> tuple[str, str]:
+    """Return the endpoint and the join key of the run that has issued a code."""
+    from coterie.cli.join_code import obtain_key
+
+    redeemed = obtain_key(code, options.at, name, options.wait)
+    if redeemed.is_guest and not options.is_guest:
+        raise JobError("This code invites a guest of a federation. Use it again with --data FILE.")
+    if options.is_guest and not redeemed.is_guest:
+        raise JobError("This run is not a federation. Use the code again without --data or --edge.")
+    return redeemed.endpoint, redeemed.key
+
+
+def _stay(code: str, name: str | None, options: LendOptions) -> None:
+    from coterie.cli.join_code import pair, stay
+
+    agent_name, arguments = _choose_name(name), options.agent_arguments()
+    if code:
+        pair(code, options.at, agent_name, options.wait, [f"--name={agent_name}", *arguments])
+    elif name or arguments or options.at:
+        raise JobError(
+            "Without a code, --stay uses the options that are stored with each pairing. Remove "
+            "the other options, or change them by passing the owner's code as well."
+        )
+    stay(agent_name)
+
+
+def _join_as_agent(
+    endpoint: str, key: str | None, name: str | None, options: LendOptions, beside: str
+) -> None:
+    pid, _, duty = beside.partition("@")
+    watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
+    from coterie.machine.throttle import DutyCycle
+
+    rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
+    if not int(pid):
+        _check_access(endpoint, join_key, agent_name, options.wait)
+    import_torch(AGENT_MODULE)
+    from coterie.agents import process as agent
+
+    allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
+    join_settings = agent.JoinSettings(
+        *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
+        serve=_serve,
+        is_preemptible=True,
+    )
+    raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
 
 
 def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:

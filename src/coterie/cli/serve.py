@@ -7,7 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -61,6 +61,8 @@ def serve(
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
 
+        if options.invite and not options.listen:  # The HTTP API keeps its own --host.
+            options = replace(options, listen="*:0")
         options.check()
         for package in PACKAGES:
             require_package(package, "coterie serve")
@@ -83,7 +85,7 @@ def serve(
                 if log.folder:
                     show_run(log.folder)
                 session = ServeSession(source, runs, options, access, endpoint, log, write_output)
-                _serve(session, found)
+                (_serve_inviting if options.invite else _serve)(session, found)
 
 
 def _has_weights(source: str, step: str, runs: Path) -> bool:
@@ -96,6 +98,16 @@ def _has_weights(source: str, step: str, runs: Path) -> bool:
             raise
         return False
     return bool(found.newest_version(step))
+
+
+def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
+    from coterie.launch.open_job import can_ship
+    from coterie.transport.pairing.server import PairingServer
+
+    if source.job and can_ship(source.job.model_copy(update={"root": source.root})):
+        session = replace(session, options=replace(session.options, ship=True))
+    with closing(PairingServer()) as server:
+        _serve(replace(session, pairing_server=server), source)
 
 
 def _serve(session: ServeSession, source: sources.Source) -> None:
@@ -168,8 +180,8 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     options = session.options
     if options.listen and options.use:
         raise JobError(
-            f"--use {options.use[0]} cannot be combined with --listen. Set it under task.use in "
-            "the run's job.yaml instead."
+            f"--use {options.use[0]} cannot be combined with {options.joining_option}. Set it "
+            "under task.use in the run's job.yaml instead."
         )
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
@@ -220,8 +232,8 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
         return None
     if options.model:
         raise JobError(
-            f"--model {options.model} cannot be combined with --listen. Other machines build the "
-            "model that task.model names in the run's job.yaml."
+            f"--model {options.model} cannot be combined with {options.joining_option}. Other "
+            "machines build the model that task.model names in the run's job.yaml."
         )
 
     def show(endpoint: str, key: JoinKey) -> None:
@@ -234,10 +246,24 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
             f"  coterie join {address} --key {shlex.quote(key.text())}{code_option}",
             "Keep the key secret. Anyone who has it can join.",
         ]
-        session.write_output(None, lines)
+        _show_how_to_join(session, reachable_endpoint(endpoint), key, lines)
 
     limits = asdict(options.limits)
     return Invitation(options.listen, source, options.step, limits, options.ship, show)
+
+
+def _show_how_to_join(
+    session: ServeSession, endpoint: str, key: JoinKey, key_instructions: list[str]
+) -> None:
+    if session.pairing_server is None:
+        session.write_output(None, key_instructions)
+        return
+    from coterie.cli.invite import CodePrinter
+    from coterie.transport.pairing.inviter import Inviter
+
+    ships_code = session.options.ship
+    printer = CodePrinter(session.write_output, endpoint, ships_code, lambda: key_instructions)
+    session.pairing_server.start(Inviter(key, printer.tell), endpoint, printer.show)
 
 
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coterie.cli.dashboard import TlsCert, TlsKey, WithDashboard
+from coterie.cli.machine_options import Invite
 from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import Memory, WriteOutput
 from coterie.errors import JobError
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from coterie.serving.http.endpoint import Endpoint
     from coterie.serving.open import OpenedModel
     from coterie.serving.serving_log import ServingLog
+    from coterie.transport.pairing.server import PairingServer
 
 OWN_REPLICAS, OWN_AGENTS = "replica-", "stage-"  # The start of local processes is not printed.
 MAX_STAGES = 10  # The planner considers no more.
@@ -151,6 +153,7 @@ class ServeOptions(SplitOptions):
             metavar="N", min=1, help="The number of processes that each hold a copy of the model."
         ),
     ] = 1
+    invite: Invite = False
     listen: Annotated[
         str,
         typer.Option(
@@ -188,6 +191,8 @@ class ServeOptions(SplitOptions):
         super().check()
         if self.has_agents and self.engine == "ray":
             raise JobError("--engine ray does not support --agents, --memory or --bits. Remove it.")
+        if self.invite and self.engine == "ray":
+            raise JobError("--engine ray gets its machines from the cluster. Remove --invite.")
         if self.agents is not None and self.replicas > 1:
             raise JobError("With --agents, the server chooses its replicas. Remove --replicas.")
         if self.engine not in ("local", "ray"):
@@ -205,6 +210,11 @@ class ServeOptions(SplitOptions):
         if self.agents is not None:
             return self.agents
         return self.replicas * (1 if self.listen else super().num_local)
+
+    @property
+    def joining_option(self) -> str:
+        """The option that has let other machines join, for error messages."""
+        return "--invite" if self.invite else "--listen"
 
     @property
     def limits(self) -> Limits:
@@ -230,6 +240,7 @@ class ServeSession:
     endpoint: Endpoint
     log: ServingLog
     write_output: WriteOutput
+    pairing_server: PairingServer | None = None  # with --invite
     _plan_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     def report(self, name: str, version: str, can_chat: bool = False) -> None:

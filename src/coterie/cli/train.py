@@ -7,7 +7,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from pathlib import Path
@@ -18,7 +18,7 @@ import typer
 from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, showing_run
 from coterie.cli.data_job import DataOptions, write_data_job
-from coterie.cli.machine_options import MachineOptions
+from coterie.cli.machine_options import Invite, MachineOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -41,12 +41,9 @@ from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
 from coterie.machine.addresses import (
     LOOPBACK_HOSTS,
-    format_host_port,
     host_of,
-    is_wildcard,
-    split_host_port,
 )
-from coterie.machine.interfaces import reachable_endpoint, reachable_hosts
+from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback
 
@@ -56,7 +53,6 @@ if TYPE_CHECKING:
 # Options after the script belong to the script.
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
 UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
-ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
 
 ResumeOption = Annotated[
     bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
@@ -134,6 +130,8 @@ class LearnOptions(MachineOptions):
             values["speeds"] = _parse_speeds(self.speeds)
             if self.agents is None:
                 values["agents"] = len(values["speeds"])
+        if self.invite and self.agents == 0:  # That is invalid until remote agents are added.
+            values["agents"] = None
         values["exact"] = self.exact or None
         order = ("epochs", "speeds", "agents", "memory", "strategy", "exact", "name", "seed")
         return super().overrides() + [
@@ -141,6 +139,12 @@ class LearnOptions(MachineOptions):
             for name in order
             if values[name] is not None
         ]
+
+    def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
+        """Return the job, opened to other machines if `--invite` is given."""
+        from coterie.launch.open_job import inviting_job
+
+        return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
 
 
 @dataclass(frozen=True)
@@ -251,10 +255,11 @@ def train(
                 )
             path, overrides = write_data_job(path, options, overrides, write_output), []
         job = options.with_keys(load_job(path, overrides))
+        job = options.with_invitation(job, options.changed_keys)
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
 def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
@@ -271,6 +276,7 @@ def run_job(
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
     finish: Callable[[Path], Mapping[str, Any]] | None = None,
+    invites: bool = False,
 ) -> None:
     """Run a job, show its events, and exit with its exit code.
 
@@ -279,19 +285,44 @@ def run_job(
     from coterie.launch.choose_trainer import launch
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
-    def show(event: dict[str, Any]) -> None:
-        if event["kind"] == "run" and job.agents.remote:
-            write_output(None, _join_instructions(event, job))
-        on_screen(event)
-
-    with screen as on_screen:
+    with screen as on_screen, _showing_how_to_join(job, invites, on_screen, write_output) as show:
         result = launch(job, runs=runs, resume=resume_path, show=show)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
-        write_output(None, [f"to resume: {command}"])
+        write_output(None, [f"to resume: {command}{_invite_options(job) if invites else ''}"])
     more = finish(result.folder) if finish and result.exit_code == 0 else {}
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
+
+
+def _showing_how_to_join(
+    job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
+) -> AbstractContextManager[EventCallback]:
+    """Add invitation codes, or else the address and key, to the events on the screen."""
+    key_instructions = _guest_instructions if job.federation else _join_instructions
+    if invites:
+        from coterie.cli.invite import inviting
+
+        return inviting(job, on_screen, write_output, key_instructions)
+
+    def show(event: dict[str, Any]) -> None:
+        if event["kind"] == "run" and (job.agents.remote or job.federation):
+            write_output(None, key_instructions(event, job))
+        on_screen(event)
+
+    return nullcontext(show)
+
+
+def _invite_options(job: Job) -> str:
+    """Return the options that invite to a resumed run without offering more than before."""
+    from coterie.launch.open_job import can_ship
+
+    options = ["--invite"]
+    if host_of(job.listen) in LOOPBACK_HOSTS:
+        options += ["--set", f"listen={job.listen}"]
+    if not (job.federation or job.agents.ship) and can_ship(job):
+        options += ["--set", "agents.ship=false"]
+    return f" {shlex.join(options)}"
 
 
 def _who_can_join(event: Event, role: str, everyone: str) -> str:
@@ -375,9 +406,10 @@ def run(
         if options.alone:
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
+        job = options.with_invitation(job, overrides)
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         screen = showing_run(write_output, options.dashboard, as_json)
-        run_job(job, runs, resume_path, screen, write_output)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
 def run_plain_python(arguments: Sequence[str]) -> int:
@@ -457,24 +489,27 @@ def up(
         coterie up train.py --epochs 10
     """
     with command_output(as_json) as write_output:
+        from coterie.launch.open_job import is_overridden
+
         # A job with no local agents is invalid until its remote agents have been added.
         common = replace(options, agents=options.agents or None)
         all_overrides = [*common.overrides(), *(overrides or ())]
         job = load_job_or_script(path, args or (), all_overrides)
-        is_listen_set = any(each.partition("=")[0].strip() == "listen" for each in all_overrides)
-        if is_listen_set and host_of(job.listen) in LOOPBACK_HOSTS:
+        if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
+        job = options.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
-        run_job(job, runs, resume_path, screen, write_output)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
     """Load a job file, or build the job that runs a script."""
     if path.suffix == ".py":
         from coterie.launch.choose_trainer import script_job
+        from coterie.launch.open_job import ONE_DAY_S
 
         return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
     if args:
@@ -490,21 +525,15 @@ def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]
 def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
     """Return the job with remote agents and an address that they can reach."""
     from coterie.config.job import parse_job
+    from coterie.launch.open_job import ONE_DAY_S, inviting_address, reachable_address
 
     job_data = options.with_keys(job).model_dump(by_alias=True)
     agents = options.agent_settings(job_data["agents"])
     if "join_timeout_s" not in job.agents.model_fields_set:
         agents["join_timeout_s"] = ONE_DAY_S
-    listen_address = options.listen or _reachable_address(job.listen)
+    default_address = inviting_address if options.invite else reachable_address
+    listen_address = options.listen or default_address(job.listen)
     return parse_job({**job_data, "listen": listen_address, "agents": agents}, source)
-
-
-def _reachable_address(listen: str) -> str:
-    """Replace a loopback or wildcard host with this machine's network address."""
-    host, port = split_host_port(listen)
-    if host in LOOPBACK_HOSTS or is_wildcard(host):
-        return format_host_port(reachable_hosts()[0], port)
-    return listen
 
 
 @dataclass(frozen=True)
@@ -518,6 +547,7 @@ class FederateFlags(RestartOptions):
             help="Simulate all guests in this process instead of waiting for real ones.",
         ),
     ] = False
+    invite: Invite = False
     dashboard: WithDashboard = False
     changed_keys: Overrides = None
     resume: ResumeOption = False
@@ -537,34 +567,35 @@ def federate(
     The command prints how guests join. Limit the run with `until.rounds` or `until.minutes`.
 
         coterie federate job.yaml --simulate
-        coterie federate job.yaml --set listen=0.0.0.0:7000
+        coterie federate job.yaml --invite
     """
     with command_output(as_json) as write_output:
-        job = options.with_keys(_load_job(path, options.changed_keys or []))
+        job = options.with_keys(_load_job(path, options))
         resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume = options.resume_or_exit(job, runs, resume, write_output)
         from coterie.launch.federate import launch_federation
 
         with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:
-
-            def show(event: dict[str, Any]) -> None:
-                if event["kind"] == "run" and not options.simulate:
-                    write_output(None, _invitation(event, job))
-                on_screen(event)
-
-            result = launch_federation(job, options.simulate, runs, resume, show)
+            joining = _showing_how_to_join(job, options.invite, on_screen, write_output)
+            with nullcontext(on_screen) if options.simulate else joining as show:
+                result = launch_federation(job, options.simulate, runs, resume, show)
         if result.exit_code and (command := result.resume_command):
             command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
+            command += _invite_options(job) if options.invite else ""
             write_output(None, [f"to resume: {command}"])
         exit_with_summary(result.summary, result.exit_code, write_output)
 
 
-def _load_job(path: Path, overrides: list[str]) -> Job:
+def _load_job(path: Path, options: FederateFlags) -> Job:
     """Load the job, and run the checks that do not need torch."""
     from coterie.config.installed import check_installed
     from coterie.config.job import load_job
     from coterie.config.named_code import check_named_code
+    from coterie.launch.open_job import inviting_job
 
+    if options.invite and options.simulate:
+        raise JobError("--simulate has no real guests to invite. Remove --invite or --simulate.")
+    overrides = options.changed_keys or []
     job = load_job(path, overrides)
     if job.federation is None:
         raise JobError(
@@ -573,10 +604,10 @@ def _load_job(path: Path, overrides: list[str]) -> Job:
         )
     check_named_code(job)
     check_installed(job)
-    return job
+    return inviting_job(job, overrides) if options.invite else job
 
 
-def _invitation(event: Event, job: Job) -> list[str]:
+def _guest_instructions(event: Event, job: Job) -> list[str]:
     from coterie.config.user_code import read_sources
     from coterie.federation.terms import Terms
     from coterie.transport.control.key_files import guest_key_file

@@ -277,15 +277,19 @@ class LiveScreen:
 
     def __init__(self, console: Console) -> None:
         self._state = ScreenState()
-        self._live = Live(
-            console=console, get_renderable=lambda: render_screen(self._state, console.width)
-        )
+        self.header = ""  # At the top, it stays visible on a terminal that is too short.
+        self._live = Live(console=console, get_renderable=lambda: self._render(console.width))
         self._live.start()
+
+    def _render(self, width: int) -> RenderableType:
+        screen = render_screen(self._state, width)
+        return Group(Text(self.header, style="bold"), screen) if self.header else screen
 
     def show(self, event: Event) -> None:
         self._state = self._state.after(event)
 
     def close(self) -> None:
+        self.header = ""
         self._live.stop()
         for line in load_lines(self._state.latest_event("summary")):
             self._live.console.out(line, highlight=False)

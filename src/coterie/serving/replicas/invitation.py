@@ -52,7 +52,7 @@ class Invitation:
         ):
             raise JobError(
                 f"Other machines build the model from a job file, and {self.source.path} has none "
-                "that describes it. Remove --listen."
+                "that describes it. Remove --listen or --invite."
             )
 
     def extend(self, pool: PoolSettings) -> PoolSettings:

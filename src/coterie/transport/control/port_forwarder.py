@@ -4,13 +4,15 @@ It reads the first bytes of a connection, which are plaintext, and copies the en
 
 ZeroMQ starts a connection with ten plaintext bytes: 0xFF, the length of the client's identity plus
 one as eight bytes (for ZMTP 1.0), and 0x7F. Clients of the parameter server use the longest
-identity that ZeroMQ allows, and those of the fetch channel use one byte less.
+identity that ZeroMQ allows, and those of the fetch channel use one byte less. The key exchange
+of an invitation starts with ten bytes of the same form.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
 import re
 import socket
 import threading
@@ -27,18 +29,26 @@ TARGET_TIMEOUT_S = 15.0  # the time in which a dead server is replaced
 STALL_TIMEOUT_S = 60.0  # for a peer to accept data; ZeroMQ itself gives up earlier
 DRAIN_TIMEOUT_S = 1.0  # to deliver the rest after one end has closed
 RETRY_S = 0.1
+PAIRING_SIGNATURE = b"\xffinvite/1\x7f"
+PAIRING_PORT_VARIABLE = "COTERIE_PAIRING_PORT"  # set while the command invites
+INVITING_PORT = 7391  # Tunnels, firewalls and machines that stay need a predictable port.
 
 
 def open_listen_socket(address: str) -> socket.socket:
     """Listen on HOST:PORT, or raise `JobError` if that is not possible.
 
+    For port 0, a run that invites prefers `INVITING_PORT` to other free ports.
+
     >>> with open_listen_socket("127.0.0.1:0") as listener:
     ...     listener.getsockname()[0]
     '127.0.0.1'
     """
-    host_and_port = parse_listen_address(address)
+    host, port = parse_listen_address(address)
+    if port == 0 and PAIRING_PORT_VARIABLE in os.environ:
+        with suppress(OSError):
+            return listen_on(host, INVITING_PORT)
     try:
-        return listen_on(*host_and_port)
+        return listen_on(host, port)
     except OSError as error:
         raise JobError(
             f"Cannot listen on {address}: {error.strerror or error}. Choose another port with "
@@ -64,6 +74,7 @@ class PortForwarder:
         self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
         self._listen_socket, self._control_port = listen_socket, control_port
         self._server_port = 0
+        self._pairing_port = int(os.environ.get(PAIRING_PORT_VARIABLE, 0))
         self.fetch_port = 0  # where the fetch broker listens, if there is one
         self.endpoint = endpoint_of(listen_socket)
         listen_socket.setblocking(False)
@@ -127,7 +138,7 @@ class PortForwarder:
                     signature = await self._read_signature(client)
             finally:
                 self._unidentified.pop(client, None)
-            if signature:
+            if signature and (signature != PAIRING_SIGNATURE or self._pairing_port):
                 async with asyncio.timeout(TARGET_TIMEOUT_S):
                     target = await self._connect_target(signature)
                 with target:
@@ -152,6 +163,8 @@ class PortForwarder:
             port = self._server_port if is_for_server(signature) else self._control_port
             if int.from_bytes(signature[1:-1], "big") == FETCH_IDENTITY_BYTES + 1:
                 port = self.fetch_port
+            elif signature == PAIRING_SIGNATURE:
+                port = self._pairing_port
             with suppress(OSError):
                 await self._loop.sock_connect(target, (LOOPBACK, port))
                 return target

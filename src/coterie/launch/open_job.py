@@ -1,0 +1,70 @@
+"""Changes a job so that other machines can join its run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from coterie.config.job import Job, parse_job
+from coterie.config.user_code import MAX_SHIPPED_BYTES, read_sources
+from coterie.errors import JobError
+from coterie.machine.addresses import (
+    LOOPBACK_HOSTS,
+    format_host_port,
+    is_wildcard,
+    listen_on,
+    split_host_port,
+)
+from coterie.machine.interfaces import reachable_hosts
+from coterie.machine.resources import visible_gpus
+
+ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
+
+
+def is_overridden(key: str, overrides: Sequence[str]) -> bool:
+    return any(each.partition("=")[0].strip() == key for each in overrides)
+
+
+def reachable_address(listen: str) -> str:
+    """Replace a loopback or wildcard host with this machine's network address."""
+    host, port = split_host_port(listen)
+    if host in LOOPBACK_HOSTS or is_wildcard(host):
+        return format_host_port(reachable_hosts()[0], port)
+    return listen
+
+
+def can_ship(job: Job) -> bool:
+    """Return whether a job has code of its own, and that code is small enough to send."""
+    return 0 < sum(map(len, read_sources(job).values())) <= MAX_SHIPPED_BYTES
+
+
+def inviting_job(job: Job, overrides: Sequence[str], has_local_agents: bool = True) -> Job:
+    """Return the job as `--invite` runs it. The keys named in `overrides` keep their values."""
+    if job.engine.kind != "local":
+        raise JobError("A run on Ray gets its machines from the cluster. Remove --invite.")
+    listen = job.listen if is_overridden("listen", overrides) else inviting_address(job.listen)
+    if job.federation is not None:
+        return job.model_copy(update={"listen": listen})
+    data = job.model_dump(by_alias=True)
+    agents = data["agents"]
+    if not has_local_agents:
+        agents |= {"local": 0, "speeds": None, "spares": 0}
+    num_local = max(1, len(visible_gpus())) if agents["local"] == "auto" else agents["local"]
+    num_stages = getattr(job.task, "stages", None) or 1
+    agents["remote"] = max(1, agents["remote"], num_stages - num_local)
+    if not is_overridden("agents.ship", overrides):
+        agents["ship"] = agents["ship"] or can_ship(job)
+    # The job file of an earlier run sets every key, so a short time-out there is not a choice.
+    if not is_overridden("agents.join_timeout_s", overrides):
+        agents["join_timeout_s"] = max(agents["join_timeout_s"], ONE_DAY_S)
+    data |= {"listen": listen, "share_data": job.share_data is not False}
+    return parse_job(data, "The job with --invite")
+
+
+def inviting_address(listen: str) -> str:
+    """Listen on all interfaces, for VPNs and tunnels too, unless the job names one of them."""
+    host, port = split_host_port(listen)
+    try:
+        listen_on(host, 0).close()
+    except OSError:  # The run is resumed on another machine, or the address has changed.
+        host = "*"
+    return format_host_port("*" if host in LOOPBACK_HOSTS else host, port)

@@ -1,0 +1,165 @@
+"""The run's side of invitations: it issues codes, and gives the join key to those who know one."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from coterie.errors import JoinError
+from coterie.transport.control.admission import to_agent_name
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.pairing import codes
+from coterie.transport.pairing.codes import Code, CodeBook
+from coterie.transport.pairing.exchange import (
+    Challenge,
+    Grant,
+    Opening,
+    Pairing,
+    Request,
+    Session,
+)
+from coterie.transport.pairing.store import PairingStore, StoredPairing
+
+
+@dataclass(frozen=True)
+class InvitationState:
+    """What a run shows and advertises."""
+
+    code: Code | None
+    guest: str  # for whom the code is, in a federation
+    remaining_s: float
+    numbers: tuple[int, ...]
+    is_locked: bool
+
+
+@dataclass
+class Inviter:
+    """Responds to key exchanges, which may run in parallel threads.
+
+    Agents all receive `key`. A federation instead has `guest_keys`, each of which is sent once.
+    """
+
+    key: JoinKey | None
+    tell: Callable[[str], object]
+    guest_keys: dict[str, JoinKey] = field(default_factory=dict)
+    on_guest: Callable[[str], object] = lambda name: None  # called when a guest has its key
+    until_s: float = math.inf  # when `key` stops admitting agents
+    store: PairingStore = field(default_factory=PairingStore)
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._book, self._lock, self._run_id = CodeBook(), threading.RLock(), secrets.token_hex(8)
+
+    def refresh(self) -> InvitationState:
+        """Replace a code that has expired or was used, and return the state."""
+        with self._lock:
+            book, now_s = self._book, self.clock()
+            if book.current and now_s >= book.expires_s:
+                book.retire("expired")
+                self.tell("The code has expired.")
+            has_key = (self.key or self.guest_keys) and now_s < self.until_s
+            if has_key and not (book.current or book.is_locked):
+                book.issue(min(now_s + codes.LIFETIME_S, self.until_s))
+            numbers, remaining_s = tuple(book.by_number), book.expires_s - now_s
+            return InvitationState(book.current, self._guest, remaining_s, numbers, book.is_locked)
+
+    def skip_guest(self, name: str) -> None:
+        """Stop inviting a guest who has its key."""
+        with self._lock:
+            if name in self.guest_keys:
+                if name == self._guest:
+                    self._book.retire("used")
+                del self.guest_keys[name]
+                self.on_guest(name)
+
+    def respond(self, connection: socket.socket) -> None:
+        """Carry out one exchange. Raise OSError or ValueError if the other side breaks it off."""
+        session = Session(connection, is_run=True)
+        opening = session.receive(Opening)
+        if opening.pairing_id:
+            self._respond_to_pairing(session, opening)
+        else:
+            self._respond_to_code(session, opening)
+
+    @property
+    def _guest(self) -> str:
+        return next(iter(self.guest_keys), "")
+
+    def _respond_to_pairing(self, session: Session, opening: Opening) -> None:
+        pairing = self.store.find("agent", opening.pairing_id)
+        if self.key is None or pairing is None:
+            session.send(Challenge(refusal="unknown" if self.key else "guests"))
+        elif _confirmed_request(session, opening, pairing.secret):
+            session.send_encrypted(Grant(key=self.key.text(), run_id=self._run_id))
+        else:
+            session.reject_password()
+
+    def _respond_to_code(self, session: Session, opening: Opening) -> None:
+        with self._lock:
+            code, request = self._book.by_number.get(opening.number), None
+            refusal = "locked" if self._book.is_locked else "" if code else "unknown"
+            is_attempt = not refusal and code == self._book.current  # Old codes admit nobody.
+            if is_attempt and not self._book.begin_attempt():
+                refusal = "busy"
+        if refusal or code is None:
+            session.send(Challenge(refusal=refusal))
+            return
+        try:
+            request = _confirmed_request(session, opening, str(code))
+        finally:
+            if is_attempt:
+                self._end_attempt(is_correct=request is not None)
+        if request is None:
+            session.reject_password()
+        else:
+            session.send_encrypted(self._redeem(code, request))
+
+    def _end_attempt(self, is_correct: bool) -> None:
+        with self._lock:
+            self._book.end_attempt(is_correct)
+            if not is_correct:
+                count = f"{self._book.num_failures} of {codes.MAX_FAILURES}"
+                self.tell(f"A machine has tried a wrong code (failed attempt {count}).")
+
+    def _redeem(self, code: Code, request: Request) -> Grant:
+        with self._lock:
+            if refusal := self._book.refusal(code, self.clock()):
+                return Grant(refusal=refusal)
+            if request.stays and self.key is None:
+                return Grant(refusal="guests")
+            try:
+                pairing = self._pair(request) if request.stays else None
+            except JoinError as error:
+                self.tell(str(error))
+                return Grant(refusal="storage")
+            key, name = self.key or self.guest_keys[self._guest], request.machine.name
+            self._book.retire("used")
+            self.skip_guest(self._guest)
+            self.tell(f"{name} has used the code.")
+            if pairing:
+                self.tell(
+                    f"{name} will also join your later runs with --invite. To prevent that, run: "
+                    f"coterie pairings --revoke {name}"
+                )
+            return Grant(key=key.text(), is_guest=self.key is None, pairing=pairing)
+
+    def _pair(self, request: Request) -> Pairing:
+        own = self.store.identity(to_agent_name(socket.gethostname()))
+        pairing = Pairing(id=secrets.token_hex(6), secret=secrets.token_hex(32), peer=own)
+        self.store.add(
+            StoredPairing(id=pairing.id, secret=pairing.secret, peer=request.machine, role="agent")
+        )
+        return pairing
+
+
+def _confirmed_request(session: Session, opening: Opening, password: str) -> Request | None:
+    """Return the machine's request, or None if the machine does not know the password."""
+    element = session.start(password)
+    session.finish(opening.element)
+    session.send(Challenge(element=element))
+    return session.receive_encrypted(Request)

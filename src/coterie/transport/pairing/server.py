@@ -1,0 +1,74 @@
+"""Runs an `Inviter` behind the run's port, and keeps its advertisement up to date.
+
+The server lives in the command's process, so codes never reach the event log, and the count of
+attempts survives a restart of the coordinator. It listens on loopback. The run's port forwarder,
+which may be in a child process, finds it through an environment variable.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+from coterie.transport.control.port_forwarder import LOOPBACK, PAIRING_PORT_VARIABLE
+from coterie.transport.pairing.discovery import Advertisement
+from coterie.transport.pairing.inviter import InvitationState, Inviter
+
+POLL_S = 0.2
+MAX_CONNECTIONS = 32
+ShowState = Callable[[InvitationState, bool], object]  # also told whether the run is advertised
+
+
+class PairingServer:
+    """Must be created before the run opens its port, and started once the run has its keys."""
+
+    def __init__(self) -> None:
+        self._listener = socket.create_server((LOOPBACK, 0))
+        self._listener.settimeout(POLL_S)
+        self._closing, self._slots = threading.Event(), threading.Semaphore(MAX_CONNECTIONS)
+        self._thread: threading.Thread | None = None
+        os.environ[PAIRING_PORT_VARIABLE] = str(self._listener.getsockname()[1])
+
+    def start(self, inviter: Inviter, endpoint: str, show: ShowState) -> None:
+        """Serve in a thread, which calls `show` whenever the code changes."""
+        arguments = (inviter, endpoint, show)
+        self._thread = threading.Thread(target=self._serve, args=arguments, daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        os.environ.pop(PAIRING_PORT_VARIABLE, None)
+        self._closing.set()
+        if self._thread is not None:
+            self._thread.join()
+        self._listener.close()
+
+    def _serve(self, inviter: Inviter, endpoint: str, show: ShowState) -> None:
+        shown: InvitationState | None = None
+        with closing(Advertisement(endpoint)) as advertisement:
+            while not self._closing.is_set():
+                state = inviter.refresh()
+                advertisement.update(state.numbers)
+                if shown is None or state.code != shown.code:
+                    show(shown := state, advertisement.is_active)
+                self._accept(inviter)
+
+    def _accept(self, inviter: Inviter) -> None:
+        try:
+            connection, _ = self._listener.accept()
+        except OSError as error:
+            self._closing.wait(0 if isinstance(error, TimeoutError) else POLL_S)
+            return
+        if self._slots.acquire(blocking=False):
+            threading.Thread(target=self._respond, args=(inviter, connection), daemon=True).start()
+        else:
+            connection.close()
+
+    def _respond(self, inviter: Inviter, connection: socket.socket) -> None:
+        try:
+            with connection, suppress(OSError, ValueError):
+                inviter.respond(connection)
+        finally:
+            self._slots.release()

@@ -1,0 +1,111 @@
+"""Stores this user's pairings and redeemed codes, in files that only the user can read."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, Field
+
+from coterie.errors import JoinError
+from coterie.transport.control.keys import write_secret
+from coterie.transport.pairing.codes import Code
+from coterie.transport.pairing.exchange import Identity, Pairing
+
+MAX_REDEEMED = 50
+Role = Literal["owner", "agent"]  # of the other machine
+
+
+class StoredPairing(Pairing):
+    """A pairing. On a machine that stays, it includes how to join this owner's runs."""
+
+    role: Role
+    endpoint: str = ""  # Without one, runs are discovered.
+    folder: str = ""
+    arguments: list[str] = Field(default_factory=list)  # of `coterie join`
+
+
+class RedeemedCode(BaseModel):
+    """What a code was exchanged for, so that this machine can join the same run again."""
+
+    endpoint: str
+    key: str = Field(repr=False)
+    is_guest: bool = False
+    pairing_id: str = ""
+
+
+def _default_folder() -> Path:
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "coterie")
+
+
+@dataclass(frozen=True)
+class PairingStore:
+    """Keeps one file per record, so that several processes need no lock."""
+
+    folder: Path = field(default_factory=_default_folder)
+
+    def identity(self, name: str) -> Identity:
+        """Return this machine's identity, which is created on first use."""
+        path = self.folder / "machine-id"
+        with self._changing():
+            if not path.exists():
+                write_secret(path, secrets.token_hex(16))
+            return Identity(name=name, machine_id=hashlib.sha256(path.read_bytes()).hexdigest())
+
+    def pairings(self, role: Role | None = None) -> list[StoredPairing]:
+        """Return the pairings. A damaged file counts as revoked."""
+        return [each for each in self._by_path().values() if role in (None, each.role)]
+
+    def find(self, role: Role, pairing_id: str) -> StoredPairing | None:
+        return next((each for each in self.pairings(role) if each.id == pairing_id), None)
+
+    def add(self, pairing: StoredPairing) -> None:
+        """Store a pairing in place of any earlier one with the same machine."""
+        name = f"{pairing.role}-{pairing.peer.name}-{pairing.peer.machine_id[:32]}.pairing"
+        with self._changing():
+            write_secret(self.folder / name, pairing.model_dump_json())
+
+    def revoke(self, name_or_id: str) -> list[StoredPairing]:
+        """Delete and return the pairings with this machine name or ID."""
+        stored = self._by_path().items()
+        found = {path: each for path, each in stored if name_or_id in (each.peer.name, each.id)}
+        with self._changing():
+            for path in found:
+                path.unlink(missing_ok=True)
+        return list(found.values())
+
+    def redeemed(self, code: Code) -> RedeemedCode | None:
+        try:
+            return RedeemedCode.model_validate_json((self.folder / f"{code}.code").read_bytes())
+        except (OSError, ValueError):
+            return None
+
+    def remember(self, code: Code, redeemed: RedeemedCode) -> None:
+        with self._changing():
+            write_secret(self.folder / f"{code}.code", redeemed.model_dump_json())
+            for path in sorted(self.folder.glob("*.code"), key=os.path.getmtime)[:-MAX_REDEEMED]:
+                path.unlink(missing_ok=True)
+
+    def _by_path(self) -> dict[Path, StoredPairing]:
+        found = {}
+        for path in sorted(self.folder.glob("*.pairing")):
+            with suppress(OSError, ValueError):
+                found[path] = StoredPairing.model_validate_json(path.read_bytes())
+        return found
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        try:
+            self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            yield
+        except OSError as error:
+            raise JoinError(
+                f"Cannot write to {self.folder}: {error.strerror}. Make the folder writable, or "
+                "set XDG_CONFIG_HOME to another one."
+            ) from None
