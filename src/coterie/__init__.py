@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from coterie.tasks.prototypes import Prototypes
     from coterie.tasks.reinforcement import DQN, PPO, SAC
     from coterie.tasks.reinforcement.table_task import SARSA, QLearning
+    from coterie.tasks.sharing.loading import shared_dataset
     from coterie.tasks.supervised import Supervised
     from coterie.tasks.tables import Table
 
@@ -107,6 +108,7 @@ __all__ = [
     "load_job",
     "own_loss",
     "parse",
+    "shared_dataset",
     "train",
 ]
 
@@ -143,6 +145,7 @@ _LAZY_NAMES = {
     "tasks.prototypes": ("Prototypes",),
     "tasks.reinforcement": ("DQN", "PPO", "SAC"),
     "tasks.reinforcement.table_task": ("QLearning", "SARSA"),
+    "tasks.sharing.loading": ("shared_dataset",),
     "tasks.supervised": ("Supervised",),
     "tasks.tables": ("Table",),
 }

@@ -31,6 +31,18 @@ class Device:
     memory_bytes: int | None = None  # available to training; None if unknown
     spare_bytes: int | None = None  # of these left beside the model: max_batch samples fill them
     cores: float = 1.0  # granted to the agent; with less than one, compressing takes longer
+    data_s: float | None = None  # to receive a sample, if the data is on another machine
+
+    def with_data_cost(self, data_s: float | None, batch: int) -> Device:
+        """Return a copy that trains no faster than its samples arrive, which they do in parallel.
+
+        >>> [Device("pi", 2.0, 0.5).with_data_cost(s, batch=8).step_s(8) for s in (0.25, 2.0)]
+        [6.0, 16.0]
+        """
+        if data_s is None:
+            return self
+        per_sample_s = max(self.per_sample_s, data_s - self.overhead_s / batch)
+        return replace(self, per_sample_s=per_sample_s, data_s=data_s)
 
     def step_s(self, batch: int) -> float:
         """Return the duration of an optimizer step on `batch` samples, or 0 without samples."""

@@ -22,13 +22,14 @@ MAX_LISTED_PAIRS = 3
 def reasons(
     world: World, priced: Sequence[PricedStrategy], chosen: PricedStrategy, lead: str
 ) -> Iterator[str]:
-    """Yield up to six reasons for the chosen option. `lead` is put in front of the first."""
+    """Yield the reasons for the chosen option. `lead` is put in front of the first."""
     feasible = [each for each in priced if not each.option.refused]
     strategy = chosen.profile.strategy
     yield _describe_choice(world, chosen, lead)
     if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
+    yield from _explain_data(world)
     yield from _explain_server(world, chosen)
     yield from _explain_fast_link_groups(chosen)
     yield from _compare_longer_rounds(world, feasible, chosen)
@@ -48,6 +49,21 @@ def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
         f"{option.throughput_per_s / ideal:.0%} of the {ideal:{form}} that all agents would reach "
         f"without communication.{spends}"
     )
+
+
+def _explain_data(world: World) -> Iterator[str]:
+    for device in [each for each in world.devices if each.data_s][:MAX_LISTED_PAIRS]:
+        assert device.data_s is not None
+        is_limited = device.per_sample_s <= device.data_s - device.overhead_s / world.batch
+        effect = (
+            "limits its speed. A local copy of the data would avoid that"
+            if is_limited
+            else "overlaps with its training"
+        )
+        yield (
+            f"{device.name} receives its data from the first machine, which takes "
+            f"{format_duration(device.data_s)} per sample and {effect}."
+        )
 
 
 def _describe_round(option: Option) -> str:

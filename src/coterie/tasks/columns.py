@@ -7,6 +7,7 @@ module does not import Ray, because a caller with a Ray dataset has already done
 
 from __future__ import annotations
 
+import abc
 import hashlib
 import sys
 import tempfile
@@ -38,7 +39,15 @@ class Columnar(Protocol):
         """Yield batches of rows as mappings from column names to values."""
 
 
-class ColumnDataset:
+class BatchedDataset(abc.ABC):
+    """A dataset that builds a batch faster than its samples can be collated."""
+
+    @abc.abstractmethod
+    def take(self, indices: Sequence[int]) -> Any:
+        """Return the samples at `indices` as one batch."""
+
+
+class ColumnDataset(BatchedDataset):
     """A map-style dataset. A sample is a value, a pair or a mapping for one, two or more columns.
 
     >>> rows = ColumnDataset.of([{"x": np.eye(2), "y": np.array([7, 1])}])

@@ -5,12 +5,14 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.tasks.sharing.datasets import RemoteSamples
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
@@ -50,18 +52,34 @@ def describe_data(task: IndexedTask) -> Signature:
         return task.signature
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()
-    raw: Any = None
+    raw: dict[str, Any] = {}
     with suppress(Exception):  # training will report the same error properly
         inputs = _describe_inputs(task)
-        raw = _raw_sample(task, 0)
-    content = content_of(raw)
+        raw = _describe_raw(task)
     return Signature(
         inputs=inputs,
         classes=_first_names(datasets, _class_names),
         columns=_first_names(datasets, _column_names),
-        content=content,
-        raw_shape=tuple(np.shape(raw)) if content == "numbers" else (),
+        **raw,
     )
+
+
+def describe_dataset(dataset: object) -> dict[str, Any]:
+    """Return what a signature needs from a dataset, for agents that only receive its samples."""
+    task, raw = SimpleNamespace(test=dataset), {}
+    datasets = list(datasets_of(task, "test"))
+    with suppress(Exception):
+        raw = _describe_raw(task)
+    classes, columns = (_first_names(datasets, names) for names in (_class_names, _column_names))
+    return {"classes": classes, "columns": columns, "raw": raw}
+
+
+def _describe_raw(task: object) -> dict[str, Any]:
+    for dataset in datasets_of(task, "test"):
+        if isinstance(dataset, RemoteSamples):
+            return dict(dataset.description["signature"]["raw"])
+    content = content_of(raw := _raw_sample(task, 0))
+    return {"content": content, "raw_shape": tuple(np.shape(raw)) if content == "numbers" else ()}
 
 
 def find_transform(task: object) -> Callable[[Any], Any] | None:
@@ -192,6 +210,8 @@ def _first_names(datasets: list[object], names_in: Callable[[Any], object]) -> t
 
 def _class_names(dataset: Any) -> object:
     """Return the class names of a torchvision or Hugging Face dataset."""
+    if isinstance(dataset, RemoteSamples):
+        return dataset.description["signature"]["classes"]
     features = getattr(dataset, "features", None)
     if isinstance(features, Mapping):
         labels = (features.get(name) for name in (LABELS, "label"))
@@ -200,4 +220,6 @@ def _class_names(dataset: Any) -> object:
 
 
 def _column_names(dataset: Any) -> object:
+    if isinstance(dataset, RemoteSamples):
+        return dataset.description["signature"]["columns"]
     return getattr(dataset, "columns", getattr(dataset, "feature_names", None))

@@ -16,6 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from coterie.tasks.samples import MapStyle, read_samples
+from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
 from coterie.config.images_spec import ImagesSpec
 from coterie.data.image_folder import LabelledImage, class_numbers, hold_out, list_labelled
 from coterie.data.images import convert_image, decode_image, on_white
@@ -82,32 +84,39 @@ def _augment(images_BCHW: Tensor, jitter: float, flip: bool) -> Tensor:
 
 
 class ImageSet:
-    """A dataset of labelled image files, which keeps the resized images for later epochs."""
+    """A dataset that normalises and augments resized images, and adds their labels."""
 
     def __init__(
-        self, images: Sequence[LabelledImage], folder: Path, spec: ImagesSpec, augments: bool
+        self, pixels: MapStyle, labels: Sequence[int], digest: str, spec: ImagesSpec, augments: bool
     ) -> None:
-        self.classes = spec.classes
-        self.labels = class_numbers(images, spec.classes, folder)
-        names = "\n".join(image.name for image in images)
-        self.digest = hashlib.sha256(names.encode(errors="replace")).hexdigest()
-        self._paths, self._spec = [image.path for image in images], spec
+        self.pixels, self.labels, self.digest = pixels, labels, digest
+        self.classes, self._spec = spec.classes, spec
         self._augments = augments and bool(spec.jitter or spec.flip)
-        self._cache: dict[int, Tensor] = {}
 
     def __len__(self) -> int:
-        return len(self._paths)
+        return len(self.pixels)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
         return self.__getitems__([index])[0]
 
     def __getitems__(self, indices: Sequence[int]) -> list[tuple[Tensor, int]]:
-        images_BCHW = _normalize(torch.stack([*map(self._pixels, indices)]), self._spec)
+        images_BCHW = _normalize(torch.stack(read_samples(self.pixels, indices)), self._spec)
         if self._augments:
             images_BCHW = _augment(images_BCHW, self._spec.jitter, self._spec.flip)
         return [(image, self.labels[n]) for image, n in zip(images_BCHW, indices, strict=True)]
 
-    def _pixels(self, index: int) -> Tensor:
+
+class ResizedImages:
+    """The bytes of image files at the model's size, which are kept for later epochs."""
+
+    def __init__(self, images: Sequence[LabelledImage], spec: ImagesSpec) -> None:
+        self._paths, self._spec = [image.path for image in images], spec
+        self._cache: dict[int, Tensor] = {}
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+    def __getitem__(self, index: int) -> Tensor:
         if (pixels_CHW := self._cache.get(index)) is None:
             try:
                 pixels_CHW = _resize(decode_image(self._paths[index]), self._spec)
@@ -128,25 +137,39 @@ class ImagesTask(Supervised):
         return self.train.digest
 
 
-def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
-    """Build the task that a job describes, or raise JobError if its folders do not fit it."""
+def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
     train_folder, test_folder = Path(root, spec.train), Path(root, spec.test or spec.train)
     train = list_labelled(train_folder)[0]
     train, test = (
         (train, list_labelled(test_folder)[0]) if spec.test else hold_out(train, spec.holdout)
     )
-    train_set = ImageSet(train, train_folder, spec, augments=True)
-    found = set(train_set.labels)
+    labels = class_numbers(train, spec.classes, train_folder)
+    found = set(labels)
     if missing := [each for number, each in enumerate(spec.classes) if number not in found]:
         raise JobError(
             f"{train_folder} has no images of {join_some(missing, ', ')}. Add them, or correct "
             "task.classes."
         )
+    names = "\n".join(image.name for image in train)
+    digest = hashlib.sha256(names.encode(errors="replace")).hexdigest()
+    sizes_bytes = np.array([image.path.stat().st_size for image in (*train, *test)], np.int64)
+    summary = {
+        "labels": [labels, class_numbers(test, spec.classes, test_folder)],
+        "digest": digest,
+        "sizes_digest": hashlib.sha256(sizes_bytes.data).hexdigest(),  # reveals replaced files
+    }
+    return LoadedData([ResizedImages(train, spec), ResizedImages(test, spec)], summary)
+
+
+def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
+    """Build the task that a job describes, or raise JobError if its folders do not fit it."""
+    data = load_data(f"{spec.train} for {name}", functools.partial(_read_folders, spec, root))
+    train, test = zip(data.datasets, data.summary["labels"], strict=True)
     return ImagesTask(
         name,
         functools.partial(build_image_model, spec, root),
-        train_set,
-        ImageSet(test, test_folder, spec, augments=False),
+        ImageSet(*train, data.summary["digest"], spec, augments=True),
+        ImageSet(*test, "", spec, augments=False),
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
         metrics={"accuracy": _accuracy},
     )

@@ -11,6 +11,9 @@ from typing import Any, TypeVar, cast
 from pydantic import BaseModel
 from torch import Tensor, nn
 
+from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
+from coterie.config.job import Job
+from coterie.tasks.passes import seeded_rng
 from coterie.config.fields import CallableRef
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
@@ -45,7 +48,7 @@ from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.references import instantiate, remedy_for, resolve, resolve_function
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.table_task import read_datasets, table_task
+from coterie.tasks.table_task import load_table_task, table_task
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting
 
 T = TypeVar("T", bound=NamedTask)
@@ -94,12 +97,24 @@ def from_spec(
         return validate_task(adapt(_build_task(name, spec, root)))
 
 
+def load_task_data(job: Job) -> None:
+    """Load a job's data with the same calls and the same seed as an agent, but build no model."""
+    assert job.task is not None
+    specs = job.task.tasks if isinstance(job.task, SeparateSpec) else {job.name: job.task}
+    for name, spec in specs.items():
+        with seeded_rng(job.seed % 2**64), temporary_ray_client():
+            if isinstance(spec, LanguageModelSpec):
+                LanguageModel(name, spec, job.root)
+            elif not isinstance(spec, ReinforcementSpec):
+                _build_task(name, spec, job.root)
+
+
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
     """Build a task that guests can train, on the given datasets instead of the job's."""
     if isinstance(spec, TableSpec):
         return table_task(name, spec, root, train, test)
     assert isinstance(spec, TaskSpec | AutoencoderSpec)
-    return _build_on_datasets(name, spec, root, lambda ref: train if ref is spec.train else test)
+    return _build_on_datasets(name, spec, root, lambda ref, _: train if ref is spec.train else test)
 
 
 def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
@@ -107,7 +122,7 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
         case MultiSpec():
             return _build_multitask(name, spec, root)
         case TableSpec():
-            return table_task(name, spec, root, *read_datasets(spec, root))
+            return load_table_task(name, spec, root)
         case ReinforcementSpec():
             return reinforcement_task(name, spec, root)
         case ImagesSpec():
@@ -117,11 +132,15 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
                 f"{name}: This needs a single task, but the job has separate tasks with their own "
                 "models."
             )
-    return _build_on_datasets(name, spec, root, functools.partial(instantiate, root=root))
+    return _build_on_datasets(name, spec, root, functools.partial(_load, root))
+
+
+def _load(root: str, ref: CallableRef, key: str) -> Any:
+    return load_dataset(key, functools.partial(instantiate, ref, root))
 
 
 def _build_on_datasets(
-    name: str, spec: AnySpec, root: str, load_dataset: Callable[[CallableRef], Any]
+    name: str, spec: AnySpec, root: str, load: Callable[[CallableRef, str], Any]
 ) -> NamedTask:
     """Build a task whose arguments have the same names as the keys of its section."""
 
@@ -132,9 +151,9 @@ def _build_on_datasets(
             case "model" | "head":
                 return model_source(value, root)
             case "train" | "test":
-                return load_dataset(value)
+                return load(value, f"the {key} set of {name}")
             case "anomalies" | "labelled":
-                return instantiate(value, root)
+                return _load(root, value, f"the {key} set of {name}")
             case "metrics" if isinstance(spec, TaskSpec):
                 return {metric: resolve_function(ref, root) for metric, ref in value.items()}
         return resolve_function(value, root) if isinstance(value, CallableRef) else value
@@ -172,9 +191,9 @@ def _call(ref: CallableRef, root: str) -> Callable[[], Any]:
 def _build_multitask(name: str, spec: MultiSpec, root: str) -> MultiTask:
     cache: dict[str, Any] = {}
 
-    def instantiate_once(ref: CallableRef) -> Any:  # tasks that name one table share it
+    def instantiate_once(ref: CallableRef, label: str) -> Any:  # tasks may share one table
         key = json.dumps([ref.call, ref.kwargs], sort_keys=True)
-        return cache[key] if key in cache else cache.setdefault(key, instantiate(ref, root))
+        return cache[key] if key in cache else cache.setdefault(key, _load(root, ref, label))
 
     def build_head(each: str, part: HeadSpec) -> HeadTask | UnfitTask:
         try:

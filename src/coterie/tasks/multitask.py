@@ -422,14 +422,16 @@ class MultiTask(DatasetTask):
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return the training samples at `indices`, grouped by source."""
+        return Batch([self._collate(*part) for part in self.by_source(indices)], len(indices))
+
+    def by_source(self, indices: Sequence[int]) -> list[tuple[SampleSource, list[int]]]:
+        """Return the sources that contain these samples, each with its own indices of them."""
         ends = list(accumulate(source.size for source in self.sources))
         wanted: dict[int, list[int]] = {}
         for index in indices:
             at = bisect_right(ends, index)
             wanted.setdefault(at, []).append(index - ends[at] + self.sources[at].size)
-        return Batch(
-            [self._collate(self.sources[at], wanted[at]) for at in sorted(wanted)], len(indices)
-        )
+        return [(self.sources[at], wanted[at]) for at in sorted(wanted)]
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Compute Σ λᵢLᵢ, or the sum of the losses with the gradient of a conflict rule.

@@ -78,16 +78,26 @@ def seeded_rng(*seed_parts: int) -> Iterator[None]:
     True
     """
     seeds = np.random.SeedSequence(seed_parts).generate_state(2)
-    saved_states = torch.default_generator.get_state(), np.random.get_state(), random.getstate()
+    saved_states = get_rng_states()
     torch.default_generator.manual_seed(int(seeds[0]))
     np.random.seed(seeds[1])
     random.seed(int(seeds[0]))
     try:
         yield
     finally:
-        torch.default_generator.set_state(saved_states[0])
-        np.random.set_state(saved_states[1])
-        random.setstate(saved_states[2])
+        set_rng_states(saved_states)
+
+
+def get_rng_states() -> tuple[Any, Any, Any]:
+    """Return the states of the CPU generators of torch, NumPy and `random`."""
+    return torch.default_generator.get_state(), np.random.get_state(), random.getstate()
+
+
+def set_rng_states(states: tuple[Any, Any, Any]) -> None:
+    """Restore what `get_rng_states` has returned."""
+    torch.default_generator.set_state(states[0])
+    np.random.set_state(states[1])
+    random.setstate(states[2])
 
 
 class Streamed(_EpochAware):

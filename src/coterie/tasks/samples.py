@@ -16,7 +16,7 @@ from torch.utils.data import IterableDataset, TensorDataset, default_collate
 from coterie.errors import JobError
 from coterie.machine.torch_device import move_tensor
 from coterie.machine.torch_internals import BatchNorm, tree_leaves
-from coterie.tasks.columns import Columnar, ColumnDataset
+from coterie.tasks.columns import BatchedDataset, Columnar, ColumnDataset
 from coterie.tasks.keras import keep_mask, wrap_keras_model
 
 SCORE_BATCH_SIZE = 512
@@ -77,10 +77,15 @@ def gather(dataset: MapStyle, indices: Sequence[int], collate: Collate = default
         return list(dataset[torch.as_tensor(indices)])
     if collate is default_collate and type(dataset) is Tensor:
         return dataset[torch.as_tensor(indices)]
-    if collate is default_collate and isinstance(dataset, ColumnDataset):
+    if collate is default_collate and isinstance(dataset, BatchedDataset):
         return dataset.take(indices)
+    return collate(read_samples(dataset, indices))
+
+
+def read_samples(dataset: MapStyle, indices: Sequence[int]) -> list[Any]:
+    """Return the samples at `indices`, in one call if the dataset supports that."""
     get_items = getattr(dataset, "__getitems__", None)
-    return collate(get_items(list(indices)) if get_items else [dataset[index] for index in indices])
+    return get_items(list(indices)) if get_items else [dataset[index] for index in indices]
 
 
 def batches(dataset: MapStyle, collate: Collate = default_collate) -> Iterator[tuple[int, Any]]:

@@ -14,6 +14,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from coterie.tasks.sharing.datasets import RemoteSamples
+from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
 from coterie.config.installed import require_package
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
@@ -53,10 +55,14 @@ class EncodedTableTask(Supervised):
     @functools.cached_property
     def examples_digest(self) -> str:
         """A digest of the training rows, by which agents detect that their files differ."""
-        total = hashlib.sha256()
-        for tensor in getattr(self.train, "tensors", ()):
-            total.update(tensor.contiguous().numpy())
-        return total.hexdigest()
+        return _digest(self.train)
+
+
+def _digest(dataset: object) -> str:
+    total = hashlib.sha256()
+    for tensor in getattr(dataset, "tensors", ()):
+        total.update(tensor.contiguous().numpy())
+    return total.hexdigest()
 
 
 def build_model(spec: TableSpec, root: str) -> nn.Module:
@@ -84,6 +90,19 @@ def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> 
         F.cross_entropy if spec.classes else mse,
         metrics={metric: METRICS[metric] for metric in spec.scores},
     )
+
+
+def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
+    """Build the task on the job's own files."""
+
+    def read() -> LoadedData:
+        datasets = read_datasets(spec, root)
+        return LoadedData(datasets, {"digest": _digest(datasets[0])})
+
+    data = load_data(f"{spec.train} for {name}", read)
+    task = table_task(name, spec, root, *data.datasets)
+    vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
+    return task
 
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.tasks.samples import MapStyle, read_samples
 from coterie.errors import JobError
 from coterie.tasks.samples import gather
 
@@ -102,6 +103,11 @@ class TableColumn:
     def __getitem__(self, index: int) -> tuple[Any, Tensor]:
         row = int(self.table.answered_rows[self.name][index])
         return self.table.inputs[row], self.table.answers[self.name][row]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[tuple[Any, Tensor]]:
+        rows = self.table.answered_rows[self.name][torch.as_tensor(indices)].tolist()
+        inputs = read_samples(self.table.inputs, rows)
+        return list(zip(inputs, self.table.answers[self.name][rows], strict=True))
 
 
 def _is_answered(answers_N: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from coterie.tasks.sharing.receiver import is_remote
 from coterie.agents.frozen_weights import with_own_frozen
 from coterie.agents.group.round_state import (
     NO_RESULT,
@@ -133,6 +134,7 @@ class GroupMember:
         task, seed = self.learner.task, self.learner.setup.seed
         self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
+        self.receives_samples = is_remote(task)
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's

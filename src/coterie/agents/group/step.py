@@ -71,6 +71,9 @@ def train_round(
     if strategy.exchange.quorum and (yield from _accept_closed_round(member, round_number, leases)):
         return Outcome.COMMITTED
     work = begin_round(member, round_number, data_epoch, leases)
+    can_abort = member.pending is None and member.learner.setup.user_loop is None
+    if member.receives_samples and work.batches and can_abort:
+        yield effects.AwaitSamples(work.batches[0])  # A wait within a step cannot be aborted.
     yield from _replace_prefetched_batch(member, data_epoch)
     update_N = yield from compute(member, work)
     if isinstance(update_N, Outcome):

@@ -80,6 +80,8 @@ class Worker(GroupMember):
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Carry out orders until told to stop, and return the reason."""
         try:
+            if self.receives_samples:
+                yield effects.PrefetchLeases(self.learner)
             yield from self.send_remarks()
             while True:
                 try:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from coterie.training.learner import ModelLearner
 from coterie.sync.collective_ops import (
     AllGather,
     AllReduce,
@@ -66,6 +67,20 @@ class WatchMessages(WorkerEffect):
     """Return a function that tells a running computation whether such a message has arrived."""
 
     kind: type[WireMessage]
+
+
+@dataclass(frozen=True)
+class PrefetchLeases(WorkerEffect):
+    """Start to request a learner's remote samples as soon as they are leased."""
+
+    learner: ModelLearner
+
+
+@dataclass(frozen=True)
+class AwaitSamples(WorkerEffect):
+    """Wait for remote training samples, or raise Aborted if an urgent message arrives first."""
+
+    indices: list[int]
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from coterie.tasks.sharing.receiver import locate
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.torch_internals import tree_map
 from coterie.tasks.passes import Streamed
@@ -110,6 +111,7 @@ class BatchFetcher:
         self._has_workers = loader.num_workers > 0 and not isinstance(samples, Streamed)
         self._workers: DataLoader[Any] | None = None  # not started before they save time
         self._has_slow_samples = False
+        self._is_remote = any(locate(samples, [0]))
         self._seeds: torch.Generator | None = None  # of the workers
         self._requested: list[list[int]] = []  # of each worker
         self._arriving: Iterator[PackedSamples] = iter(())
@@ -136,6 +138,8 @@ class BatchFetcher:
         return self._loader.collate_fn(samples)
 
     def _fetch_in_process(self, indices: Sequence[int]) -> Any:
+        if self._is_remote:
+            self._receive(indices)
         began_s = time.perf_counter()
         batch = fetch_batch(self._loader, indices, self._samples)
         is_slow = time.perf_counter() - began_s >= MIN_SAMPLE_FETCH_S * len(indices)
@@ -143,6 +147,13 @@ class BatchFetcher:
         if self._has_workers and (is_slow or torch.are_deterministic_algorithms_enabled()):
             self._has_slow_samples = True
         return batch
+
+    def _receive(self, indices: Sequence[int]) -> None:
+        """Wait for this batch's remote samples, and request those of the next batch."""
+        for dataset, rows in locate(self._samples, indices):
+            dataset.cache.load(dataset.store, rows)
+        for dataset, rows in locate(self._samples, self._likely_next_batch(indices)):
+            dataset.cache.plan([(dataset.store, rows)])
 
     def _start_workers(self) -> None:
         if self._seeds is None:

@@ -26,6 +26,10 @@ from coterie.transport.control.messages import (
 )
 
 MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
+MISSING_FILE = (
+    ". If this machine lacks the data, copy it here, or create the dataset with "
+    "`coterie.shared_dataset` and start the run with --share-data"
+)
 
 
 def run_script(context: ScriptContext) -> str:
@@ -54,8 +58,15 @@ def run_script(context: ScriptContext) -> str:
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
-        return _report_failure(context, agent, f"the script raised {quoted(error)}", traceback_text)
+        remedy = MISSING_FILE if context.is_remote and _is_missing_file(error) else ""
+        reason = f"the script raised {quoted(error)}{remedy}"
+        return _report_failure(context, agent, reason, traceback_text)
     return "the script ended"
+
+
+def _is_missing_file(error: Exception) -> bool:
+    """Recognise a missing file. NumPy and torchvision say so only in their messages."""
+    return isinstance(error, FileNotFoundError) or "not found" in str(error)
 
 
 def _handle_exit(
@@ -91,7 +102,7 @@ def _execute_script(job: Job, agent: GroupAgent) -> None:
     path = script.locate(job.root)
     try:
         with (
-            _as_main(path, script.args),
+            as_main(path, script.args),
             repeatable(job.deterministic),
             adapters_installed(agent, path, job.num_ranks),
         ):
@@ -102,7 +113,7 @@ def _execute_script(job: Job, agent: GroupAgent) -> None:
 
 
 @contextmanager
-def _as_main(path: Path, args: list[str]) -> Iterator[None]:
+def as_main(path: Path, args: list[str]) -> Iterator[None]:
     """Set arguments and module path as `python SCRIPT` does."""
     argv, folders = sys.argv, list(sys.path)
     sys.argv, sys.path[:] = [str(path), *args], [str(path.parent), *folders]

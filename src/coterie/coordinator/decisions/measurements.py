@@ -54,6 +54,8 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
+    if name in run.membership.members:
+        run.membership.members[name].data_s = report.data_s
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}

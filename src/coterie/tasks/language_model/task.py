@@ -12,10 +12,12 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from coterie.tasks.samples import MapStyle, read_samples
+from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.base_model import locate
-from coterie.data.chat_examples import load_examples
+from coterie.data.chat_examples import ChatExamples, load_examples
 from coterie.data.pretrained import load_config
 from coterie.errors import JobError
 from coterie.machine.precision import fastest_dtype, is_slow
@@ -46,22 +48,34 @@ class LanguageModel:
 
     kind: ClassVar[str] = "language_model"
     is_weighted = True
+    examples: ChatExamples  # Agents use `train` instead, because they may lack the file.
 
     def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
         self.name, self.spec, self.root = name, spec, root
+        data = load_data(spec.train, self._read)
+        self.train, self._validation = data.datasets
+        self._summary, self._notes = data.summary, data.notes
+        # Agents compare this hash of the tokenized examples.
+        self.examples_digest: str = data.summary["digest"]
+        # Steps are divided among agents by the tokens of each example.
+        self.sample_costs: tuple[int, ...] = tuple(data.summary["lengths"])
+        self.signature = Signature(
+            inputs=TOKEN_INPUTS,
+            is_chat=data.summary["is_chat"],
+            tokens_per_sample=data.summary["num_tokens"] / self.num_train,
+        )
+
+    def _read(self) -> LoadedData:
+        spec, root, validation = self.spec, self.root, self.spec.validation
         tokenizer = load_base_tokenizer(spec, root)
-        validation = spec.validation
-        self.examples = load_examples(
+        self.examples = examples = load_examples(
             Path(root, spec.train),
             tokenizer,
             max_length(spec, root),
             Path(root, validation) if isinstance(validation, str) else validation,
         )
-        self.signature = Signature(
-            inputs=TOKEN_INPUTS,
-            is_chat=bool(tokenizer.chat_template),
-            tokens_per_sample=self.examples.num_tokens / self.num_train,
-        )
+        summary = _summarize(examples) | {"is_chat": bool(tokenizer.chat_template)}
+        return LoadedData([examples.train, examples.validation], summary, examples.notes)
 
     @property
     def args(self) -> Mapping[str, Any]:
@@ -71,21 +85,7 @@ class LanguageModel:
     @property
     def num_train(self) -> int:
         """The number of training examples."""
-        return len(self.examples.train)
-
-    @cached_property
-    def examples_digest(self) -> str:
-        """A hash of the tokenized examples, by which agents detect that their data differs."""
-        total = hashlib.sha256()
-        for example in self.examples.train:
-            total.update(example["input_ids"].tobytes() + example["labels"].tobytes())
-        return total.hexdigest()
-
-    @cached_property
-    def sample_costs(self) -> tuple[int, ...]:
-        """The tokens of each example, by which steps are divided among agents."""
-        examples = self.examples.train if self.num_train <= MAX_COSTS else ()
-        return tuple(len(example["input_ids"]) for example in examples)
+        return len(self.train)
 
     @cached_property
     def dtype(self) -> torch.dtype:
@@ -117,8 +117,7 @@ class LanguageModel:
 
     def check_tokens(self, num_embeddings: int) -> None:
         """Raise JobError if the data contains a token that the model has no embedding for."""
-        examples = (*self.examples.train, *self.examples.validation)
-        if (largest := max(example["input_ids"].max() for example in examples)) >= num_embeddings:
+        if (largest := self._summary["max_token"]) >= num_embeddings:
             raise JobError(
                 f"The data contains the token {largest}, but {self.spec.model} has only "
                 f"{num_embeddings} embeddings. Use the tokenizer that belongs to the model, or "
@@ -127,7 +126,7 @@ class LanguageModel:
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         """Return the examples at `indices`. They are packed when the loss is computed."""
-        return Batch([self.examples.train[index] for index in indices], len(indices))
+        return Batch(read_samples(self.train, indices), len(indices))
 
     def weight(self, model: nn.Module, batch: Batch) -> float:
         """Return the number of labelled tokens, by which the gradients of agents are weighted."""
@@ -144,7 +143,8 @@ class LanguageModel:
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return the mean loss on the validation examples."""
-        return {TEST_LOSS: mean_loss(model, self.examples.validation, self.dtype)}
+        examples = read_samples(self._validation, range(len(self._validation)))
+        return {TEST_LOSS: mean_loss(model, examples, self.dtype)}
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
         """Return the hooks that clip the gradient."""
@@ -156,12 +156,25 @@ class LanguageModel:
     def remarks(self, model: nn.Module) -> Sequence[str]:
         """Return the warnings about the data and the precision."""
         if not is_slow(torch.device(best_device()), self.dtype):
-            return self.examples.notes
+            return self._notes
         slow = (
             "`task.precision` is bfloat16, in which this device trains many times more slowly "
             "than in float32. Set it to `auto`."
         )
-        return (*self.examples.notes, slow)
+        return (*self._notes, slow)
+
+
+def _summarize(examples: ChatExamples) -> dict[str, Any]:
+    """Compute everything that needs all examples, for agents that receive only some of them."""
+    train, digest = examples.train, hashlib.sha256()
+    for example in train:
+        digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
+    return {
+        "digest": digest.hexdigest(),
+        "lengths": [len(each["input_ids"]) for each in train] if len(train) <= MAX_COSTS else [],
+        "num_tokens": examples.num_tokens,
+        "max_token": max(int(each["input_ids"].max()) for each in (*train, *examples.validation)),
+    }
 
 
 def max_length(spec: LanguageModelSpec, root: str | Path) -> int:

@@ -1,0 +1,155 @@
+"""Connects an agent that may lack the data to the run's data source."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from statistics import fmean
+from typing import Any
+
+from coterie.agents.group.recovery import Stopped
+from coterie.agents.runtime import effects
+from coterie.config.job import Job
+from coterie.errors import Aborted, CoterieError, JobError, quoted
+from coterie.machine.memory_limit import own_limit_bytes
+from coterie.machine.resources import memory_available_bytes
+from coterie.tasks.sharing.cache import RemoteBatch, RemoteStore, SampleCache
+from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
+from coterie.tasks.sharing.receiver import Receiver, locate_batch
+from coterie.training.learner import ModelLearner
+from coterie.transport.control.channel import ControlClient
+from coterie.transport.control.messages import Block, DataWarning, RoundReport, StepProfile, Stop
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
+
+Execute = Callable[[Any], Any]
+DEFAULT_CACHE_BYTES = 1 << 30
+DEFAULT_MEMORY_FRACTION = 0.1
+NUM_SPREAD = 64  # indices that estimate how often a task reads each of its datasets
+
+
+@contextmanager
+def data_access(
+    job: Job, name: str, client: ControlClient, connect: Callable[[], FetchClient], execute: Execute
+) -> Iterator[Execute]:
+    """Let a remote agent receive data if the job allows it, and yield the executor to use."""
+    if not job.share_data:
+        with loading_with(_read_or_explain):
+            yield execute
+        return
+    with closing(DataFeed(job, name, client, connect, execute)) as feed:
+        with loading_with(feed.receiver.load):
+            yield feed.execute
+
+
+def _read_or_explain(key: str, read: Read) -> LoadedData:
+    try:
+        return read()
+    except (JobError, FileNotFoundError) as error:
+        kind = type(error) if isinstance(error, JobError) else JobError
+        raise kind(
+            f"{quoted(error).rstrip('.')}. If this machine lacks the data, start the run with "
+            "--share-data."
+        ) from error.__cause__
+
+
+class DataFeed:
+    """Prefetches an agent's leases, and reports their cost separately from its own speed."""
+
+    def __init__(
+        self,
+        job: Job,
+        name: str,
+        client: ControlClient,
+        connect: Callable[[], FetchClient],
+        execute: Execute,
+    ) -> None:
+        self._name, self._client, self._connect, self._execute = name, client, connect, execute
+        self._connections = {os.getpid(): connect()}  # A forked process needs its own.
+        memory_bytes = own_limit_bytes() or memory_available_bytes()
+        default_bytes = min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
+        self._cache = SampleCache(self._send, job.data_cache or default_bytes, self._check_stop)
+        self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))
+        self._learner: ModelLearner | None = None
+        self._spread: list[RemoteBatch] = []
+        self._stop: Stop | None = None
+        self._is_loading = False  # whether the source is still reading its data
+        client.inbox.observe = self._observe
+
+    def close(self) -> None:
+        """Disconnect from the source."""
+        self._cache.close()
+        self._connections[os.getpid()].close()
+
+    def execute(self, effect: effects.Effect) -> Any:
+        """Carry out an effect, on a clock that stands still while the agent waits for samples."""
+        match effect:
+            case effects.Now():
+                return self._execute(effect) - self._cache.waited_s
+            case effects.StreamGradient():
+                before_s = self._cache.waited_s
+                value, is_complete, seconds = self._execute(effect)
+                return value, is_complete, max(0.0, seconds - self._cache.waited_s + before_s)
+            case effects.PrefetchLeases(learner):
+                return self._start(learner)
+            case effects.AwaitSamples(indices):
+                return self._await(indices)
+            case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
+                cost_s = self._cost_s(should_probe=isinstance(message, StepProfile))
+                effect = effects.SendMessage(message.model_copy(update={"data_s": cost_s}))
+        return self._execute(effect)
+
+    def _start(self, learner: ModelLearner) -> None:
+        self._learner, num = learner, learner.task.num_train
+        self._spread = self._locate([num * at // NUM_SPREAD for at in range(NUM_SPREAD)])
+
+    def _cost_s(self, should_probe: bool) -> float:
+        for store, _ in self._spread if should_probe else ():
+            self._cache.probe(store)
+        return sum(store.cost_s * len(indices) for store, indices in self._spread) / NUM_SPREAD
+
+    def _locate(self, indices: Sequence[int]) -> list[RemoteBatch]:
+        assert self._learner is not None
+        return [(each.store, rows) for each, rows in locate_batch(self._learner.task, indices)]
+
+    def _observe(self, message: object) -> None:
+        """See a message on arrival, while the agent may still be training on earlier leases."""
+        if isinstance(message, Stop):
+            self._stop = message
+        elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:
+            self._cache.plan(self._leased_batches(self._learner, message))
+
+    def _leased_batches(self, learner: ModelLearner, block: Block) -> Iterator[RemoteBatch]:
+        order = learner.sample_order
+        for lease in (leases[self._name] for leases in block.rounds if self._name in leases):
+            for indices in order.batches(block.data_epoch, lease):
+                yield from self._locate(indices)
+
+    def _await(self, indices: Sequence[int]) -> None:
+        def check() -> None:
+            if self._client.inbox.has_urgent():
+                raise Aborted("a new membership was announced")
+
+        self._client.computing_since_s = time.monotonic()  # The source's dataset may hang.
+        try:
+            for store, rows in self._locate(indices):
+                self._cache.load(store, rows, check)
+        finally:
+            self._client.computing_since_s = None
+
+    def _check_stop(self) -> None:
+        is_connected = self._client.is_connected
+        if self._stop is not None and (self._stop.at_once or not is_connected):
+            raise Stopped(self._stop)
+        # An agent that waits for a restarting source or coordinator is not stuck.
+        if (self._is_loading or not is_connected) and self._client.computing_since_s is not None:
+            self._client.computing_since_s = time.monotonic()
+
+    def _send(self, body: bytes) -> bytes:
+        if os.getpid() not in self._connections:
+            self._connections[os.getpid()] = self._connect()
+        response = self._connections[os.getpid()].request(SAMPLES_SERVICE, body).result()
+        self._is_loading = not response
+        return response

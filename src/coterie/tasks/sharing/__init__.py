@@ -1,0 +1,1 @@
+"""Sends samples from the machine that has the data to agents that lack it."""

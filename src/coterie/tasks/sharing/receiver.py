@@ -1,0 +1,115 @@
+"""Chooses between an agent's own data and the first machine's, and finds a batch's samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch.utils.data import Subset
+
+from coterie.tasks.tables import TableColumn
+from coterie.errors import JobError, JoinError, quoted
+from coterie.tasks.images import ImageSet
+from coterie.tasks.multitask import MultiTask
+from coterie.tasks.passes import Transformed, get_rng_states, set_rng_states
+from coterie.tasks.samples import UnlabelledSamples
+from coterie.tasks.sharing.cache import SampleCache
+from coterie.tasks.sharing.datasets import RemoteSamples, remote_dataset
+from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
+from coterie.tasks.sharing.source import SampleSource
+
+Located = tuple[RemoteSamples, list[int]]
+
+
+@dataclass
+class Receiver:
+    """Loads the data of an agent that may lack it."""
+
+    name: str
+    cache: SampleCache
+    warn: Callable[[str], None]
+    _script_keys: set[str] = field(default_factory=set)
+
+    def load(self, key: str, read: Read) -> LoadedData:
+        """Return the local data if it equals the source's, and otherwise remote datasets."""
+        self._check_unique(key)
+        own, states, local = SampleSource(), get_rng_states(), None
+        try:
+            local = own.load(key, read)
+        except (Exception, SystemExit) as error:  # Libraries report a missing file in many ways.
+            problem = quoted(error).partition(". ")[0].rstrip(".")
+        offered = self.cache.describe(key)
+        if offered.get("is_invalid"):
+            raise JobError(offered["error"])
+        if "error" in offered:
+            if local is None:
+                raise JoinError(
+                    f"This machine could not load {key} ({problem}), and the first machine cannot "
+                    f"send it: {offered['error']}"
+                )
+            return local
+        is_comparable = all(part["digest"] for part in offered["datasets"])
+        if local is None:
+            print(f"receives {key} from the first machine ({problem})", flush=True)
+        elif is_comparable and own.descriptions[key].get("digest") == offered["digest"]:
+            return local
+        else:
+            relation = "differs from" if is_comparable else "cannot be compared with"
+            self.warn(
+                f"The copy of {key} on {self.name} {relation} the first machine's, so {self.name} "
+                "receives the samples from there."
+            )
+        set_rng_states(offered["rng_states"] or states)
+        address = {"key": key, "digest": offered["digest"]}
+        parts = enumerate(offered["datasets"])
+        datasets = [remote_dataset(self.cache, address | {"part": n}, part) for n, part in parts]
+        return LoadedData(datasets, offered["summary"], offered["notes"])
+
+    def _check_unique(self, key: str) -> None:
+        if key in self._script_keys:
+            raise JobError(f"The script calls {key} twice. Give each dataset its own name.")
+        if key.startswith(SCRIPT_KEY):
+            self._script_keys.add(key)
+
+
+def is_remote(task: Any) -> bool:
+    """Return whether any of a task's training samples come from another machine."""
+    if isinstance(task, MultiTask):
+        return any(map(is_remote, task.tasks.values()))
+    return any(locate_batch(task, [0]))
+
+
+def locate_batch(task: Any, indices: Sequence[int]) -> Iterator[Located]:
+    """Yield the remote datasets that a training batch reads, each with its source indices."""
+    if not isinstance(task, MultiTask):
+        yield from locate(getattr(task, "train_samples", getattr(task, "train", None)), indices)
+        return
+    for source, rows in task.by_source(indices):
+        if source.table is None:
+            yield from locate_batch(task.tasks[source.tasks[0]], rows)
+        else:
+            yield from locate(source.table.inputs, rows)
+
+
+def locate(dataset: Any, indices: Sequence[int]) -> Iterator[Located]:
+    """Look through the wrappers whose indices are known. Others read their samples on demand."""
+    match dataset:
+        case RemoteSamples():
+            if len(indices):
+                yield dataset, dataset.source_indices(indices)
+        case ImageSet(pixels=inner) | UnlabelledSamples(dataset=inner):
+            yield from locate(inner, indices)
+        case TableColumn():
+            rows = dataset.table.answered_rows[dataset.name][list(indices)].tolist()
+            yield from locate(dataset.table.inputs, rows)
+        case Transformed():
+            yield from locate(dataset.dataset, [index % len(dataset) for index in indices])
+        case Subset() if type(dataset) is Subset and _wraps_remote(dataset):
+            yield from locate(dataset.dataset, [dataset.indices[index] for index in indices])
+
+
+def _wraps_remote(dataset: Any) -> bool:
+    return any(locate(dataset.dataset, [0]))
+
+
