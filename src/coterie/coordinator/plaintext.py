@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_state import Run
 from coterie.machine.addresses import host_of
 from coterie.runs import events
@@ -14,6 +15,16 @@ NCCL_WARNING = (
     "network that you do not trust, use a VPN or the strategy `parameter-server`. Pass "
     "--no-encrypt to confirm that you trust the network."
 )
+KAFKA_WARNING = (
+    "Knowledge updates are not encrypted on their way through Kafka. Remove `knowledge.store` from "
+    "the job, or pass --no-encrypt to confirm that you trust the network."
+)
+
+
+def warn_of_kafka(run: BaseRun) -> None:
+    """Warn if a job that should be encrypted sends its updates through a broker."""
+    if run.job.encrypt and run.job.knowledge is not None and run.job.knowledge.store:
+        run.outbox.log(events.RunWarning(text=KAFKA_WARNING))
 
 
 def warn_of_nccl(run: Run, members: Sequence[Hello]) -> None:
