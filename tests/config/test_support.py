@@ -43,6 +43,7 @@ FEATURES = {
     "script": KINDS["script"],
     "precision": {"task": LanguageModelSpec(model="base", train="chats.jsonl")},
     "exact": {"exact": True},
+    "share_data": {"share_data": True},
     "ranks": {"ranks": 2},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},

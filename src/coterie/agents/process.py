@@ -7,7 +7,9 @@ import json
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +22,7 @@ from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
+from coterie.agents.shared_data import Execute, data_access
 from coterie.agents.user_loop.group_agent import ScriptContext
 from coterie.agents.user_loop.script import run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
@@ -58,6 +61,7 @@ from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
+from coterie.transport.fetch.client import FetchClient
 
 SERVING = "serving"  # the kind of job with which a model server welcomes its replicas
 
@@ -135,9 +139,7 @@ def _join_once(
     try:
         address = address_towards(endpoint)  # the only one that the agent listens on
         transports = AgentTransports(address, key, name, client.inbox, forwarder)
-        hello = make_hello(
-            name, format_host_port(address, 0), best_device()
-        )  # port 0: it does not listen yet
+        hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING and settings.serve is not None:
@@ -148,8 +150,9 @@ def _join_once(
         files = _receive_files(client, welcome.num_files)
         root = _code_folder(settings, welcome, client)
         job = {**welcome.job, "root": str(root.resolve())}
-        execute = AgentEffectExecutor(name, client, transports, rest_s)
-        with errors_on_screen(client.send):
+        executor = AgentEffectExecutor(name, client, transports, rest_s)
+        data = data_access(job, name, client, partial(FetchClient, endpoint, key, name), executor)
+        with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
             return _run_job(job, hello, files, client, transports, execute, learner)
     finally:
         if transports is not None:
@@ -173,7 +176,7 @@ def _run_job(
     files: dict[str, bytes],
     client: ControlClient,
     transports: AgentTransports,
-    execute: AgentEffectExecutor,
+    execute: Execute,
     learner: ModelLearner | None,
 ) -> tuple[str, bool]:
     try:
@@ -368,7 +371,7 @@ class UpdateStoreConnection:
 
 
 def run_separate_agent(
-    job: Job, hello: Hello, connect: Callable[[str], ServerTransport], execute: AgentEffectExecutor
+    job: Job, hello: Hello, connect: Callable[[str], ServerTransport], execute: Execute
 ) -> str:
     """Train until the coordinator says to stop, and return its reason."""
     connection = UpdateStoreConnection(job.knowledge, connect, hello.name)

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from statistics import fmean
 from typing import Any
 
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.runtime import effects
-from coterie.config.job import Job
-from coterie.errors import Aborted, CoterieError, JobError, quoted
+from coterie.errors import Aborted, JobError, quoted
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.resources import memory_available_bytes
-from coterie.tasks.sharing.cache import RemoteBatch, RemoteStore, SampleCache
+from coterie.tasks.sharing.cache import RemoteBatch, SampleCache
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.receiver import Receiver, locate_batch
 from coterie.training.learner import ModelLearner
@@ -32,16 +30,20 @@ NUM_SPREAD = 64  # indices that estimate how often a task reads each of its data
 
 @contextmanager
 def data_access(
-    job: Job, name: str, client: ControlClient, connect: Callable[[], FetchClient], execute: Execute
+    job: Mapping[str, Any],
+    name: str,
+    client: ControlClient,
+    connect: Callable[[], FetchClient],
+    execute: Execute,
 ) -> Iterator[Execute]:
     """Let a remote agent receive data if the job allows it, and yield the executor to use."""
-    if not job.share_data:
+    if not job.get("share_data"):
         with loading_with(_read_or_explain):
             yield execute
         return
-    with closing(DataFeed(job, name, client, connect, execute)) as feed:
-        with loading_with(feed.receiver.load):
-            yield feed.execute
+    feed = DataFeed(job.get("data_cache"), name, client, connect, execute)
+    with closing(feed), loading_with(feed.receiver.load):
+        yield feed.execute
 
 
 def _read_or_explain(key: str, read: Read) -> LoadedData:
@@ -60,7 +62,7 @@ class DataFeed:
 
     def __init__(
         self,
-        job: Job,
+        limit_bytes: int | None,
         name: str,
         client: ControlClient,
         connect: Callable[[], FetchClient],
@@ -70,7 +72,7 @@ class DataFeed:
         self._connections = {os.getpid(): connect()}  # A forked process needs its own.
         memory_bytes = own_limit_bytes() or memory_available_bytes()
         default_bytes = min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
-        self._cache = SampleCache(self._send, job.data_cache or default_bytes, self._check_stop)
+        self._cache = SampleCache(self._send, limit_bytes or default_bytes, self._check_stop)
         self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))
         self._learner: ModelLearner | None = None
         self._spread: list[RemoteBatch] = []

@@ -301,6 +301,9 @@ class Job(JobSection):
     share_data: Flag | None = None
     """Whether to send samples to agents on other machines that lack the data. By default, samples
     are sent only if the run is started with `--invite`."""
+    data_cache: Size | None = None
+    """The memory in which an agent keeps the samples that it has received, such as `4GB`. The
+    default is a tenth of its free memory, but at most 1 GiB."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
     failure would lose."""

@@ -312,6 +312,12 @@ _FEDERATIONS = _group(
     "Federated jobs",
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
+    Restriction(
+        "share_data",
+        "`share_data`",
+        "Samples never leave the machine that has them.",
+        applies=lambda job: job.share_data,
+    ),
     _setting("exact", "Guests take local steps, which differ from training on one machine."),
     Restriction(
         "strategy",

@@ -111,6 +111,7 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
 def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> None:
     member, measurements = run.membership.members[name], run.measurements
     member.frozen_digest, member.frozen_bytes = profile.frozen_digest, profile.frozen_bytes
+    member.data_s = profile.data_s
     if member.device is None:
         send_withheld_checkpoint(run, name)
     # Agents that are training are estimated from their reports instead.

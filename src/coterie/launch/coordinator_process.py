@@ -27,6 +27,7 @@ from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
 from coterie.engines.agent_supervisor import AgentSupervisor
+from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
@@ -92,6 +93,7 @@ class CoordinatorProcess:
         )
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
+        self._data_source = DataSourceProcess(run_folder)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
         )
@@ -108,6 +110,7 @@ class CoordinatorProcess:
                     self._take_over()
                 else:
                     self._start_run()
+                self._data_source.offer(self.job, self._broker)
                 self.coordinator.start(time.monotonic())
                 while not self.coordinator.run.is_done:
                     self._control_server.wait(TICK_S, wakeup_socket)
@@ -168,6 +171,7 @@ class CoordinatorProcess:
         self._agents.close()
         self._parameter_server.close()
         self._broker.close()
+        self._data_source.close()
         self._control_server.close()
         if not self._will_restart:
             remove_keys(self._run_folder)

@@ -80,6 +80,7 @@ class TrainOptions(RunOptions, total=False):
     listen: str
     keys_folder: str
     share_data: bool
+    data_cache: int | str
     encrypt: bool
     backup_on: str
     knowledge: Mapping[str, Any]
@@ -112,7 +113,7 @@ def train(
         **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
             `agents`, `strategy`, `exact`, `deterministic`, `score_every`, `best`,
             `checkpoint_every_s`, `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`,
-            `keys_folder`, `share_data`, `encrypt`, `backup_on`, `baselines`, `drill` and `root`.
+            `keys_folder`, `share_data`, `data_cache`, `encrypt`, `backup_on`, `baselines`, `drill` and `root`.
             An option that is None has its default.
 
     Keyword Args:

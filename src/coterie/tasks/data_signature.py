@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.tasks.sharing.datasets import RemoteSamples
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signature
 from coterie.tasks.base import IndexedTask
@@ -22,6 +21,7 @@ from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.sharing.datasets import RemoteSamples
 
 NUM_SAMPLES = 3  # samples that are compared to find variable sizes
 NUM_IMAGES = 16  # images whose modes are compared

@@ -11,11 +11,9 @@ from typing import Any, TypeVar, cast
 from pydantic import BaseModel
 from torch import Tensor, nn
 
-from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
-from coterie.config.job import Job
-from coterie.tasks.passes import seeded_rng
 from coterie.config.fields import CallableRef
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
@@ -44,9 +42,11 @@ from coterie.tasks.images import images_task
 from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multitask import MultiTask, UnfitTask
+from coterie.tasks.passes import seeded_rng
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.references import instantiate, remedy_for, resolve, resolve_function
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.sharing.loading import load_dataset
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_task import load_table_task, table_task
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting

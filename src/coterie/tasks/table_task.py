@@ -14,8 +14,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from coterie.tasks.sharing.datasets import RemoteSamples
-from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
 from coterie.config.installed import require_package
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
@@ -30,6 +28,7 @@ from coterie.data.table_encoding import (
 from coterie.errors import JobError
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import built
+from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
 

@@ -12,9 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.tasks.samples import MapStyle, read_samples
 from coterie.errors import JobError
-from coterie.tasks.samples import gather
+from coterie.tasks.samples import gather, read_samples
 
 MISSING = -100  # the `ignore_index` of torch's losses
 

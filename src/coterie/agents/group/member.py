@@ -16,7 +16,6 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from coterie.tasks.sharing.receiver import is_remote
 from coterie.agents.frozen_weights import with_own_frozen
 from coterie.agents.group.round_state import (
     NO_RESULT,
@@ -38,6 +37,7 @@ from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.tasks.base import MultiSourceTask
+from coterie.tasks.sharing.receiver import is_remote
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of

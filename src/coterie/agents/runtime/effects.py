@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from coterie.training.learner import ModelLearner
 from coterie.sync.collective_ops import (
     AllGather,
     AllReduce,
@@ -23,6 +22,7 @@ from coterie.sync.collective_ops import (
     CollectiveOp,
     SendRecv,
 )
+from coterie.training.learner import ModelLearner
 from coterie.transport.control.messages import Membership, WireMessage
 from coterie.types import Batch
 

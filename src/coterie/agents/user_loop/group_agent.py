@@ -98,7 +98,6 @@ class ScriptContext:
     execute: Callable[[Any], Any]
     send: Callable[[WireMessage], None]
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
-    is_remote: bool = False  # whether the agent has joined from another machine
 
 
 class GroupAgent(ScriptAgent):

@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from coterie.tasks.sharing.receiver import locate
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.torch_internals import tree_map
 from coterie.tasks.passes import Streamed
 from coterie.tasks.samples import MapStyle
+from coterie.tasks.sharing.receiver import locate
 
 MIN_SAMPLE_FETCH_S = 1e-3  # of a sample: receiving it from a worker takes up to half of that
 

@@ -16,6 +16,7 @@ from coterie.agents.user_loop.script_output import MAX_LINE_CHARS, ScriptPrints,
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
 from coterie.errors import CoterieError, quoted
+from coterie.tasks.sharing.loading import may_lack_data
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.messages import (
@@ -58,7 +59,7 @@ def run_script(context: ScriptContext) -> str:
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
-        remedy = MISSING_FILE if context.is_remote and _is_missing_file(error) else ""
+        remedy = MISSING_FILE if may_lack_data() and _is_missing_file(error) else ""
         reason = f"the script raised {quoted(error)}{remedy}"
         return _report_failure(context, agent, reason, traceback_text)
     return "the script ended"

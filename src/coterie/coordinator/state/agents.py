@@ -51,6 +51,7 @@ class AgentRecord:
     last_log_error: float | None = None
     frozen_digest: str = ""  # see StepProfile
     frozen_bytes: int = 0
+    data_s: float | None = None  # see RoundReport
     is_leaving: bool = False  # it has received SIGTERM, and waits to be dismissed
     # An agent reports the following when it reconnects.
     last_round: int = 0  # the last round that it committed

@@ -110,7 +110,8 @@ class Run(BaseRun):
     @property
     def probed_world(self) -> World:
         """The estimated devices with the links as probed, not corrected by synchronisations."""
-        measured = [m.device for m in self.membership.members.values() if m.device is not None]
+        members, batch = self.membership.members.values(), self.job.batch
+        measured = [m.device.with_data_cost(m.data_s, batch) for m in members if m.device]
         devices = [self.membership.as_observed(device) for device in measured]
         names = frozenset(device.name for device in devices)
         links = [link for link in self.measurements.links.values() if link.joins(names)]

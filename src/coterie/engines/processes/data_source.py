@@ -14,9 +14,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.config.job import Job
+from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.errors import TrainingError
 from coterie.machine.child_process import RestartCounter, describe_exit, kill_and_wait
-from coterie.transport.fetch.source_pipe import read_message, write_message
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE, read_message, write_message
 
 LOG_FILE = "data-source.log"
 LOADING_S = 1.0  # An agent is told this often that the source is still loading.
@@ -32,8 +35,15 @@ class DataSourceProcess:
         self._has_loaded, self._failure = threading.Event(), ""
         self._is_closed = False
 
-    def start(self) -> None:
-        """Start loading the data."""
+    def offer(self, job: Job, broker: FetchBroker) -> None:
+        """Provide the job's samples if its owner has allowed it."""
+        if not job.share_data or isinstance(job.task, ReinforcementSpec):
+            return
+        if job.script is None:  # A script is run only once an agent asks for one of its datasets.
+            self._start()
+        broker.provide(SAMPLES_SERVICE, self.respond)
+
+    def _start(self) -> None:
         command = [sys.executable, "-m", "coterie.launch.data_source"]
         command += [str(self._run_folder / "job.yaml"), str(os.getpid())]
         # Local agents use the same hash seed, which decides the order of sets.
@@ -59,7 +69,7 @@ class DataSourceProcess:
         if self._is_closed:  # The next coordinator may respond.
             return b""
         if self._popen is None:
-            self.start()
+            self._start()
         if not self._has_loaded.wait(LOADING_S):
             return b""
         popen = self._popen

@@ -12,8 +12,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from coterie.tasks.samples import MapStyle, read_samples
-from coterie.tasks.sharing.loading import LoadedData, load_data, load_dataset
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.base_model import locate
@@ -34,6 +32,8 @@ from coterie.tasks.language_model.model import (
     with_adapter,
 )
 from coterie.tasks.language_model.packing import count_labels
+from coterie.tasks.samples import read_samples
+from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
 MAX_COSTS = 1_000_000  # more would not fit into one message

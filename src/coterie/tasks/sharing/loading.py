@@ -36,6 +36,11 @@ def loading_with(loader: Loader | None) -> Iterator[None]:
         _loader.reset(token)
 
 
+def may_lack_data() -> bool:
+    """Return whether this agent has joined from another machine, as only those have a loader."""
+    return _loader.get() is not None
+
+
 def load_data(key: str, read: Read) -> LoadedData:
     """Read data, or receive it from the run. `key` identifies it on every machine."""
     loader = _loader.get()

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch.utils.data import Subset
 
-from coterie.tasks.tables import TableColumn
 from coterie.errors import JobError, JoinError, quoted
 from coterie.tasks.images import ImageSet
 from coterie.tasks.multitask import MultiTask
@@ -18,6 +17,7 @@ from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.datasets import RemoteSamples, remote_dataset
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
 from coterie.tasks.sharing.source import SampleSource
+from coterie.tasks.tables import TableColumn
 
 Located = tuple[RemoteSamples, list[int]]
 
@@ -111,5 +111,3 @@ def locate(dataset: Any, indices: Sequence[int]) -> Iterator[Located]:
 
 def _wraps_remote(dataset: Any) -> bool:
     return any(locate(dataset.dataset, [0]))
-
-

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
-from coterie.tasks.samples import MapStyle, read_samples
 from coterie.errors import JobError, quoted
 from coterie.tasks.columns import Columnar, ColumnDataset
 from coterie.tasks.data_signature import describe_dataset
@@ -26,6 +25,7 @@ from coterie.tasks.passes import (
     seeded_rng,
     set_rng_states,
 )
+from coterie.tasks.samples import read_samples
 from coterie.tasks.sharing.codec import decode, encode, raw_bytes
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
 from coterie.tasks.tables import Table
@@ -224,7 +224,9 @@ class SampleSource:
         parts = [reader.describe() for reader in self._readers[key]]
         for part, dataset in zip(parts, data.datasets, strict=True):
             part["answers"] = dataset.answers if isinstance(dataset, Table) else None
-        content = [[p[n] for n in ("num_samples", "digest", "attributes", "answers")] for p in parts]
+        content = [
+            [p[n] for n in ("num_samples", "digest", "attributes", "answers")] for p in parts
+        ]
         digest = hashlib.sha256(encode([content, data.summary])).hexdigest()
         return {"datasets": parts, "summary": data.summary, "notes": data.notes, "digest": digest}
 

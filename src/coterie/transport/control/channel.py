@@ -72,9 +72,11 @@ class Inbox:
     def __init__(self) -> None:
         self._messages: deque[Any] = deque()
         self._condition = threading.Condition()
+        self.observe: Callable[[Any], None] = lambda message: None  # It must not block.
 
     def put(self, message: Any) -> None:
         """Add a message and wake all waiting threads."""
+        self.observe(message)
         with self._condition:
             self._messages.append(message)
             self._condition.notify_all()

@@ -154,6 +154,7 @@ class StepProfile(WireMessage):
     warning: str = ""  # why the measurement may be inaccurate
     frozen_digest: str = ""  # a digest of the frozen weights, if they are large
     frozen_bytes: Count = 0
+    data_s: NonNegative | None = None  # see RoundReport
 
 
 class LinkMeasurements(WireMessage):
@@ -212,6 +213,7 @@ class RoundReport(WireMessage):
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
+    data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
 
 
 class Reconnected(WireMessage):
