@@ -37,6 +37,7 @@ from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.tasks.base import MultiSourceTask
+from coterie.tasks.sharing.receiver import is_remote
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
@@ -133,6 +134,7 @@ class GroupMember:
         task, seed = self.learner.task, self.learner.setup.seed
         self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
+        self.receives_samples = is_remote(task)
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's
