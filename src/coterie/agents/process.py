@@ -252,6 +252,8 @@ def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient
                 job = parse_job({**welcome.job, "root": str(settings.root.resolve())})
                 check_calls(job, welcome.code_digests, settings.allowed_modules)
             return settings.root
+        if not (welcome.code_digests or welcome.source_files):  # A built-in task has no code.
+            return settings.root
         folder = Path(tempfile.mkdtemp(prefix="coterie-"))
         atexit.register(remove_sources, welcome.source_files, folder)
         write_sources(welcome.source_files, folder)
