@@ -1,0 +1,249 @@
+"""Codes and pairings, through a real port on loopback and without discovery."""
+
+import queue
+import socket
+import string
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import pytest
+from typer.testing import CliRunner
+
+from coterie.cli import app, join_code
+from coterie.errors import JoinError
+from coterie.launch import stay
+from coterie.machine.addresses import split_host_port
+from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.port_forwarder import (
+    PAIRING_SIGNATURE,
+    PortForwarder,
+    open_listen_socket,
+)
+from coterie.transport.pairing import codes, server
+from coterie.transport.pairing.codes import LIFETIME_S, MAX_FAILURES, Code
+from coterie.transport.pairing.exchange import (
+    Challenge,
+    Grant,
+    Identity,
+    Opening,
+    Refused,
+    Request,
+    Session,
+)
+from coterie.transport.pairing.inviter import Inviter
+from coterie.transport.pairing.redeem import redeem
+from coterie.transport.pairing.store import PairingStore
+from coterie.transport.pairing.words import WORDS
+
+REQUEST = Request(machine=Identity(name="laptop"))
+
+
+def new_key():
+    return CoordinatorKeys.make().join_key
+
+
+class Run:
+    """An inviting run with a virtual clock."""
+
+    def __init__(self, stack, store, **settings):
+        self.now_s, self.told, self.store = 0.0, queue.Queue(), store
+        settings = {"key": new_key(), "store": store, "clock": lambda: self.now_s, **settings}
+        self.inviter = Inviter(tell=self.told.put, **settings)
+        pairing = stack.enter_context(closing(server.PairingServer()))
+        forwarder = PortForwarder(socket.create_server(("127.0.0.1", 0)), control_port=0)
+        self.endpoint = stack.enter_context(closing(forwarder)).endpoint
+        pairing.start(self.inviter, self.endpoint, lambda state, is_advertised: None)
+
+    @property
+    def code(self):
+        return self.inviter.refresh().code
+
+    def connect(self):
+        return socket.create_connection(split_host_port(self.endpoint))
+
+    def outcome(self, code, request=REQUEST):
+        """Return the join key, or the reason for the refusal."""
+        try:
+            return redeem(code, [self.endpoint], request)[1].key
+        except Refused as refusal:
+            return refusal.reason
+
+
+@pytest.fixture
+def start_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "POLL_S", 0.02)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "laptop"))
+    with ExitStack() as stack:
+        yield lambda owner="owner", **more: Run(stack, PairingStore(tmp_path / owner), **more)
+
+
+def wrong(code):
+    return Code(code.number, (WORDS[WORDS.index(code.words[0]) - 1], code.words[1]))
+
+
+@pytest.mark.parametrize("text", ["7 maple river", " 7 - MAPLE - River.", "07maple\u2013river"])
+def test_case_and_separators_do_not_matter(text):
+    assert Code.parse(text) == Code(7, ("maple", "river"))
+
+
+def test_no_single_typing_error_gives_another_word():
+    words, letters = set(WORDS), ["", *string.ascii_lowercase]
+    assert len(words) == 256
+    for w in words:
+        typed = {w[:i] + x + w[i + n :] for i in range(len(w) + 1) for x in letters for n in (0, 1)}
+        typed |= {w[:i] + w[i + 1] + w[i] + w[i + 2 :] for i in range(len(w) - 1)}
+        assert typed & words == {w}
+
+
+def test_wrong_used_and_expired_codes_are_told_apart(start_run):
+    run = start_run()
+    first, key = run.code, run.inviter.key.text()
+    assert [run.outcome(each) for each in (wrong(first), first, first)] == ["wrong", key, "used"]
+    second = run.code
+    run.now_s = LIFETIME_S
+    assert [run.outcome(second), run.outcome(run.code)] == ["expired", key]
+    assert run.outcome(Code(0, first.words)) == "unknown"
+
+
+def test_a_long_run_never_runs_out_of_numbers(start_run):
+    run = start_run()
+    for _ in range(300):
+        run.now_s += LIFETIME_S
+        assert len(run.inviter.refresh().numbers) <= codes.MAX_REMEMBERED + 1
+    assert run.outcome(run.code) == run.inviter.key.text()
+
+
+def test_codes_end_with_a_temporary_key(start_run):
+    run = start_run(until_s=60.0)
+    code, run.now_s = run.code, 60.0
+    assert (run.outcome(code), run.code) == ("expired", None)
+
+
+def test_one_of_several_simultaneous_machines_is_admitted(start_run):
+    run = start_run()
+    with ThreadPoolExecutor(3) as threads:
+        outcomes = sorted(threads.map(run.outcome, [run.code] * 3))
+    assert outcomes == [run.inviter.key.text(), "used", "used"]
+
+
+def test_new_codes_do_not_allow_more_attempts(start_run):
+    run = start_run()
+    for _ in range(MAX_FAILURES):
+        run.now_s += LIFETIME_S
+        assert run.outcome(wrong(code := run.code)) == "wrong"
+    assert (run.outcome(code), run.code) == ("locked", None)
+
+
+def test_attempts_count_from_their_start_even_if_they_are_abandoned(start_run):
+    run, refusals = start_run(), []
+    code = run.code
+    with ExitStack() as stack:
+        for _ in range(MAX_FAILURES + 1):
+            session = Session(stack.enter_context(run.connect()), is_run=False)
+            session.send(Opening(number=code.number, element=session.start("guess")))
+            refusals.append(session.receive(Challenge).refusal)
+    assert refusals == [""] * MAX_FAILURES + ["busy"]
+    assert all("failed attempt" in run.told.get(timeout=60) for _ in range(MAX_FAILURES))
+    assert run.outcome(code) == "locked"
+
+
+def test_other_traffic_uses_no_attempt(start_run):
+    run = start_run()
+    for data in [b"", b"GET /", PAIRING_SIGNATURE, PAIRING_SIGNATURE + b"\0\2[]"] * MAX_FAILURES:
+        with run.connect() as connection:
+            connection.sendall(data)
+            connection.shutdown(socket.SHUT_WR)
+            assert connection.recv(1) == b""
+    assert run.told.empty()
+    assert run.outcome(run.code) == run.inviter.key.text()
+
+
+def test_two_runs_may_draw_the_same_number(start_run, monkeypatch):
+    words = iter(WORDS)
+    monkeypatch.setattr(Code, "draw", lambda taken: Code(7 + len(taken), (next(words), "river")))
+    runs = [start_run(), start_run()]
+    endpoint, grant = redeem(runs[1].code, [run.endpoint for run in runs], REQUEST)
+    assert (endpoint, grant.key) == (runs[1].endpoint, runs[1].inviter.key.text())
+
+
+def test_a_key_from_a_run_without_the_password_is_not_accepted():
+    def respond():
+        with listener.accept()[0] as connection:
+            session = Session(connection, is_run=True)
+            session.send(Challenge(element=session.start("7-maple-tiger")))
+            session.finish(session.receive(Opening).element)
+            session.receive_encrypted(Request)
+            session.send_encrypted(Grant(key=new_key().text()))
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=respond, daemon=True).start()
+        with pytest.raises(Refused, match="is wrong"):
+            redeem(Code.parse("7-maple-river"), [f"127.0.0.1:{listener.getsockname()[1]}"], REQUEST)
+
+
+def test_a_run_that_does_not_invite_says_so():
+    with (
+        closing(PortForwarder(open_listen_socket("127.0.0.1:0"), 0)) as forwarder,
+        pytest.raises(Refused, match="start the run with --invite"),
+    ):
+        redeem(Code.draw(), [forwarder.endpoint], REQUEST)
+
+
+def test_each_guest_key_is_sent_once_and_guests_cannot_stay(start_run):
+    keys = {name: new_key() for name in ("ann", "bob", "eve")}
+    run = start_run(key=None, guest_keys=dict(keys))
+    assert run.outcome(run.code, REQUEST.model_copy(update={"stays": True})) == "guests"
+    assert run.outcome(run.code) == keys["ann"].text()
+    for_bob = run.code
+    run.inviter.skip_guest("bob")
+    assert [run.outcome(for_bob), run.outcome(run.code)] == ["used", keys["eve"].text()]
+    assert run.code is None
+
+
+def test_only_the_same_machine_can_use_its_code_again(start_run, monkeypatch, tmp_path):
+    run = start_run()
+    arguments = (str(run.code), run.endpoint, "laptop", False)
+    assert {join_code.obtain_key(*arguments).key for _ in range(2)} == {run.inviter.key.text()}
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "other"))
+    with pytest.raises(JoinError, match="already been used"):
+        join_code.obtain_key(*arguments)
+
+
+def test_pairing_again_replaces_the_permissions_and_secrets_stay_private(start_run, tmp_path):
+    run = start_run()
+    for arguments in (["--accept-code"], ["--threads=1"]):
+        join_code.pair(str(run.code), run.endpoint, "laptop", False, arguments)
+    (owner,), (agent,) = PairingStore().pairings(), run.store.pairings()
+    assert (owner.secret, owner.arguments) == (agent.secret, ["--threads=1"])
+    assert {p.stat().st_mode & 0o777 for p in tmp_path.rglob("*") if p.is_file()} == {0o600}
+    for options in ([], ["--json"], ["--revoke", owner.id]):
+        output = CliRunner().invoke(app, ["pairings", *options]).output
+        assert owner.id in output and owner.secret not in output
+    assert PairingStore().pairings() == []
+
+
+def test_a_staying_machine_joins_only_its_owner_and_backs_off(start_run, monkeypatch, capfd):
+    program = "import sys; print(input(), *sys.argv[1:]); sys.exit(1)"
+    monkeypatch.setattr(stay, "JOIN_COMMAND", (sys.executable, "-Sc", program))
+    run, store = start_run(), PairingStore()
+    join_code.pair(str(run.code), run.endpoint, "laptop", False, ["--threads=1"])
+    store.add(store.pairings()[0].model_copy(update={"endpoint": ""}))
+    machine = stay.StayingMachine(store, REQUEST, len, lambda: run.now_s)
+
+    def agent_output(found, now_s=30):
+        capfd.readouterr()
+        run.now_s = now_s
+        machine.poll([found.endpoint])
+        return capfd.readouterr().out.split()
+
+    assert [t for t in (0, 9, 10, 29, 30) if agent_output(run, t)] == [0, 10, 30]
+    later, stranger = start_run(), start_run("stranger")
+    expected = [later.inviter.key.text(), later.endpoint, "--key=-", "--threads=1"]
+    assert agent_output(later) == expected
+    stranger.store.add(run.store.pairings()[0].model_copy(update={"secret": "00"}))
+    assert agent_output(stranger) == []
+    assert agent_output(start_run(key=None, guest_keys={"ann": new_key()})) == []
+    run.store.revoke("laptop")
+    assert agent_output(start_run()) == []
