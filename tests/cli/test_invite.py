@@ -38,7 +38,8 @@ def test_a_split_model_waits_for_one_agent_per_stage():
 
 def test_a_resumed_federation_invites_only_the_remaining_guests(desk):
     job = inviting_job(load_job(desk.job(**FEDERATED, federation={"guests": ["ann", "bob"]})), [])
-    assert not (job.share_data or job.agents.ship)
+    assert not job.share_data
+    assert not job.agents.ship
     write_key_files(desk.folder, ["ann", "bob"])
     invite._make_inviter(job, desk.folder, len).skip_guest("ann")
     assert invite._make_inviter(job, desk.folder, len).refresh().guest == "bob"
@@ -72,4 +73,5 @@ def test_the_live_screen_shows_the_code_on_a_short_terminal():
 )
 def test_mistakes_are_refused_before_any_connection(command, message, tmp_path):
     result = CliRunner().invoke(app, command.split(), env={"XDG_CONFIG_HOME": str(tmp_path)})
-    assert result.exit_code == 2 and message in result.output
+    assert result.exit_code == 2
+    assert message in result.output

@@ -49,7 +49,8 @@ def test_a_machine_returns_with_its_code_after_a_failed_join(tmp_path):
         assert "agent-0 and laptop train" in run.output
         codes = re.findall(CODE, run.output)
         stored = b"".join(p.read_bytes() for p in owner.disk.rglob("*") if p.is_file())
-        assert len(codes) == 2 and not any(each.encode() in stored for each in codes)
+        assert len(codes) == 2
+        assert not any(each.encode() in stored for each in codes)
         assert "has ended" in laptop.run("join", code, exit_code=2)
 
 

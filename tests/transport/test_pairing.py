@@ -220,7 +220,8 @@ def test_pairing_again_replaces_the_permissions_and_secrets_stay_private(start_r
     assert {p.stat().st_mode & 0o777 for p in tmp_path.rglob("*") if p.is_file()} == {0o600}
     for options in ([], ["--json"], ["--revoke", owner.id]):
         output = CliRunner().invoke(app, ["pairings", *options]).output
-        assert owner.id in output and owner.secret not in output
+        assert owner.id in output
+        assert owner.secret not in output
     assert PairingStore().pairings() == []
 
 

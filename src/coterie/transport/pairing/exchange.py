@@ -89,7 +89,7 @@ class Pairing(BaseModel):
 
 class Grant(BaseModel):
     refusal: str = ""
-    key: str = Field("", repr=False)
+    key: str = Field(default="", repr=False)
     run_id: Hex = ""
     is_guest: bool = False
     pairing: Pairing | None = None
