@@ -58,6 +58,22 @@ def dialable_host(host: str) -> str:
     return "127.0.0.1" if is_wildcard(host) else host
 
 
+def peer_endpoint(advertised: str, coordinator_host: str) -> str:
+    """Return where to reach a peer that advertises HOST:PORT#KEY.
+
+    If a run listens on all interfaces, so do the agents on its machine. They advertise the
+    wildcard, because the right address depends on the network from which a peer comes.
+
+    >>> peer_endpoint("[::]:41#key", "10.8.0.1"), peer_endpoint("10.8.0.2:41", "10.8.0.1")
+    ('10.8.0.1:41#key', '10.8.0.2:41')
+    """
+    if not (advertised and is_wildcard(host_of(advertised))):
+        return advertised
+    address, separator, key = advertised.partition("#")
+    port = address.rpartition(":")[2]
+    return format_host_port(dialable_host(coordinator_host), port) + separator + key
+
+
 def parse_listen_address(address: str) -> tuple[str, int]:
     """Parse HOST:PORT for `socket.bind`. The host `*` stands for all addresses.
 
@@ -168,11 +184,14 @@ def local_address(peer: tuple[str, int] = UNUSED_ADDRESS) -> str:
 def address_towards(endpoint: str) -> str:
     """Return this machine's address on the route to a coordinator, or raise JoinError.
 
+    A wildcard is returned as it is; see `peer_endpoint`.
+
     >>> address_towards("127.0.0.1:7000")
     '127.0.0.1'
     """
+    host, port = parse_join_address(endpoint)
     try:
-        return local_address(parse_join_address(endpoint))
+        return host if is_wildcard(host) else local_address((host, port))
     except OSError as error:
         raise JoinError(
             f"There is no route to the coordinator at {endpoint} ({error.strerror or error}). Use "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError, TrainingError
-from coterie.machine.addresses import dial
+from coterie.machine.addresses import dial, host_of, peer_endpoint
 from coterie.machine.torch_device import device_time_s
 from coterie.transport.control.channel import ControlClient, Inbox
 from coterie.transport.control.keys import JoinKey
@@ -57,6 +57,7 @@ class AgentTransports:
     ) -> None:
         self._address, self._key, self._own_name, self._inbox = address, key, own_name, inbox
         self._forwarder_endpoint = forwarder_endpoint
+        self.coordinator_host = host_of(forwarder_endpoint)
         self.encrypts = True  # The job can turn this off before the first group is formed.
         self.server_transport: ServerTransport | None = None
         self._server_address = ""
@@ -67,7 +68,7 @@ class AgentTransports:
     @cached_property
     def p2p_transport(self) -> PeerToPeerTransport:
         """The peer-to-peer transport, which listens for other agents from its first use on."""
-        return PeerToPeerTransport(self._address, self._inbox, self.encrypts)
+        return PeerToPeerTransport(self._address, self._inbox, self.encrypts, self.coordinator_host)
 
     @property
     def active_transport(self) -> PeerToPeerTransport | RelayCollectives:
@@ -96,6 +97,11 @@ class AgentTransports:
             self.server_transport.discard("server")  # responses from the previous membership
             self.server_transport.form(membership.version, membership.members)
 
+    def dial(self, endpoints: Mapping[str, str]) -> dict[str, bool]:
+        """Test which of the endpoints that peers advertise accept a connection."""
+        host = self.coordinator_host
+        return dial({name: peer_endpoint(each, host) for name, each in endpoints.items()})
+
     def connect_to_server(self, server_address: str) -> ServerTransport:
         """Connect to the server at host:port#key. The caller must close the connection."""
         return ServerTransport(
@@ -108,7 +114,7 @@ class AgentTransports:
         """Return the pipeline of a group of agents, and build it on first use in a membership."""
         if self._pipeline is None:
             self._pipeline = PipelineTransport(
-                self._address, self._inbox, while_waiting, self.encrypts
+                self._address, self._inbox, while_waiting, self.encrypts, self.coordinator_host
             )
         if self._pipeline_group != (membership.version, worker_group):
             self._pipeline_group = None
@@ -166,7 +172,7 @@ class AgentEffectExecutor:
                 own = SharedValue(key=key, value=value, collected_in=when)
                 return self._share_value(own)
             case effects.CheckReachable(endpoints):
-                return dial(endpoints)
+                return self._transports.dial(endpoints)
             case effects.AbandonCollective(handle):
                 return handle.leave()
         if self._client.inbox.has_urgent():

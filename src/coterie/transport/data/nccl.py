@@ -16,6 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from coterie.machine.interfaces import reachable_hosts
+
 c10d: Any = dist  # torch has no types for the stores and groups used here
 CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait for the others meanwhile
 # Read once by torch and NCCL, when they connect first.
@@ -48,7 +50,7 @@ class NcclGroup:
     """A group of agents with one GPU each, connected through the interface with this address."""
 
     def __init__(self, address: str) -> None:
-        self._address = address
+        self._address = reachable_hosts(address)[0]
         self._group: Any = None
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:

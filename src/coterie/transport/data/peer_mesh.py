@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from pydantic import BaseModel
 
-from coterie.machine.addresses import listen_on
+from coterie.machine.addresses import dialable_host, is_wildcard, listen_on
 from coterie.transport.data.peer_channel import PeerChannel
 
 CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
@@ -54,7 +54,8 @@ def needs_encryption(first: Contact, second: Contact) -> bool:
 class MeshListener:
     """An agent's port and private key while one group is formed."""
 
-    def __init__(self, address: str, encrypts: bool) -> None:
+    def __init__(self, address: str, encrypts: bool, coordinator_host: str = "") -> None:
+        self._coordinator_host = coordinator_host
         self._listener = listen_on(address, 0)
         self._listener.setblocking(False)
         self._private_key = X25519PrivateKey.generate()
@@ -84,6 +85,8 @@ class MeshListener:
         self._listener.close()
 
     def _target(self, contact: Contact) -> tuple[str, int]:
+        if is_wildcard(contact.host):  # an agent on the coordinator's machine
+            return dialable_host(self._coordinator_host), contact.port
         # The zone of a link-local IPv6 address names an interface of the machine that uses it.
         host, separator, _ = contact.host.partition("%")
         own_zone = self.contact.host.partition("%")[2]

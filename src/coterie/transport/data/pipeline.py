@@ -21,10 +21,7 @@ from coterie.errors import Aborted, JobError
 from coterie.model_split import max_in_flight
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data.peer_group import PeerGroup, Work
-from coterie.transport.data.process_group import (
-    GroupBuilder,
-    await_work,
-)
+from coterie.transport.data.process_group import GroupBuilder, await_work
 from coterie.transport.data.stage_passes import StagePasses
 
 HEADER_LENGTH = 128  # integers that announce the tensors for the next stage
@@ -63,9 +60,10 @@ class PipelineTransport:
         inbox: Inbox,
         while_waiting: WaitContext = nullcontext,
         encrypts: bool = True,
+        coordinator_host: str = "",
     ) -> None:
         self._inbox, self._while_waiting = inbox, while_waiting
-        self._builder = GroupBuilder(address, inbox, encrypts)
+        self._builder = GroupBuilder(address, inbox, encrypts, coordinator_host)
         self._group: PeerGroup | None = None
         self.waited_s = 0.0  # for other stages, in the last batch
 

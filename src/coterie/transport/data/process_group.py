@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import Aborted
+from coterie.machine.addresses import peer_endpoint
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
@@ -39,9 +40,11 @@ class PeerToPeerTransport:
     `encrypts` is whether traffic to other machines is encrypted.
     """
 
-    def __init__(self, address: str, inbox: Inbox, encrypts: bool = True) -> None:
+    def __init__(
+        self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
+    ) -> None:
         self._address, self._inbox = address, inbox
-        self._builder = GroupBuilder(address, inbox, encrypts)
+        self._builder = GroupBuilder(address, inbox, encrypts, coordinator_host)
         self.store_endpoint = AddressStoreServer(address).endpoint
         self._membership: _Membership | None = None
         self._groups: dict[tuple[str, ...], PeerGroup] = {}  # by agents
@@ -274,8 +277,11 @@ class GroupBuilder:
     `address` is the interface on which other agents reach this one.
     """
 
-    def __init__(self, address: str, inbox: Inbox, encrypts: bool = True) -> None:
+    def __init__(
+        self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
+    ) -> None:
         self._address, self._inbox, self._encrypts = address, inbox, encrypts
+        self._coordinator_host = coordinator_host
         self._stores: dict[str, AddressStore] = {}  # free connections, by endpoint
         self._opened_stores: list[AddressStore] = []  # torch does not keep them alive
 
@@ -289,7 +295,8 @@ class GroupBuilder:
             self._stores[endpoint] = self._connect_store(endpoint)
 
     def _connect_store(self, endpoint: str) -> AddressStore:
-        store = AddressStore(endpoint, timedelta(seconds=CONNECT_TIMEOUT_S))
+        target = peer_endpoint(endpoint, self._coordinator_host)
+        store = AddressStore(target, timedelta(seconds=CONNECT_TIMEOUT_S))
         self._opened_stores.append(store)
         return store
 
@@ -302,7 +309,9 @@ class GroupBuilder:
             return call_interruptibly(call, self._inbox, abort_reason)
 
         rank, keys = members.index(me), [f"{prefix}/contact/{name}" for name in members]
-        listener = call_or_abort(lambda: MeshListener(self._address, self._encrypts))
+        listener = call_or_abort(
+            lambda: MeshListener(self._address, self._encrypts, self._coordinator_host)
+        )
 
         def connect() -> PeerGroup:
             contacts = [Contact.model_validate_json(store.get(key)) for key in keys]
