@@ -41,9 +41,9 @@ def train_together(first: Host, second: Host, *options: str, address: str = "") 
     second.run("join", address or printed, *key)
     assert run.wait() == 0, run.output
     events = list(read(first.folder / "runs/small/events.jsonl"))
-    assert {e["name"] for e in events if e["kind"] == "agent"} == {"agent-0", "second"}
+    assert {e["member"] for e in events if e["kind"] == "agent"} == {"agent-0", "second"}
     assert not [e for e in events if e["kind"] == "warning"]
-    assert [len(e["shares"]) for e in events if e["kind"] == "plan"][-1] == 2
+    assert {len(e["leases"]) for e in events if e["kind"] == "committed"} == {2}
     return printed
 
 

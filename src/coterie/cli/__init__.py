@@ -28,6 +28,7 @@ from coterie.cli import (
     init,
     inspect_run,
     join,
+    pairings,
     plan,
     predict,
     runs,
@@ -35,7 +36,7 @@ from coterie.cli import (
     train,
 )
 from coterie.cli.process_exit import exit_process
-from coterie.machine.torch_import import request_huge_pages
+from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
@@ -52,7 +53,7 @@ COMMANDS_BY_SECTION = {
         "audit",
         "graph",
     ),
-    "Train on several machines": ("up", "join", "federate", "doctor"),
+    "Train on several machines": ("up", "join", "pairings", "federate", "doctor"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }
@@ -84,6 +85,7 @@ def main() -> None:
             stream.reconfigure(errors="replace", line_buffering=True)
     _let_threads_sleep_if_busy()
     request_huge_pages()
+    allow_cpu_fallback()
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:
@@ -128,7 +130,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, doctor.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
-    *(finetune.finetune, chat.chat),
+    *(finetune.finetune, chat.chat, pairings.pairings),
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)
 app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)

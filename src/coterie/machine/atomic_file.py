@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+RETRY_DELAYS_S = (0.01, 0.05, 0.2, 0.5, 1.0, 3.0)
 
 
 @contextmanager
@@ -38,12 +42,22 @@ def atomic_write(path: Path, is_durable: bool = False, is_secret: bool = False) 
         if is_durable:
             with temporary.open("r+b") as file:
                 os.fsync(file.fileno())
-        os.replace(temporary, path)
+        replace_file(temporary, path)
         if is_durable:
             sync_folder(path.parent)
     finally:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)
+
+
+def replace_file(source: Path, target: Path) -> None:
+    """Rename a file or folder. Windows refuses while a reader or a virus scanner has it open."""
+    for delay_s in RETRY_DELAYS_S if sys.platform == "win32" else ():
+        with suppress(PermissionError):
+            os.replace(source, target)
+            return
+        time.sleep(delay_s)
+    os.replace(source, target)
 
 
 def sync_folder(folder: Path) -> None:

@@ -33,6 +33,12 @@ def import_torch(*users: str) -> None:
         gc.enable()
 
 
+def allow_cpu_fallback() -> None:
+    """Let operators that Apple's GPUs lack run on the CPU. Call this before importing torch."""
+    if sys.platform == "darwin":
+        os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")
+
+
 def request_huge_pages(setting: Path = KERNEL_SETTING) -> None:
     """Enable huge pages for this process and its children. Call this before importing torch.
 

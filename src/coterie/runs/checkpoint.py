@@ -23,7 +23,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
 from coterie.errors import CheckpointError
-from coterie.machine.atomic_file import sync_folder
+from coterie.machine.atomic_file import replace_file, sync_folder
 from coterie.runs.file_data import FileData, blocks_of
 from coterie.runs.manifest import (
     JSON,
@@ -302,14 +302,14 @@ def _commit(run: Path, step: int) -> None:
     pointer = folder / ".latest.partial"
     write_synced(pointer, f"{final.name}\n".encode())  # before the renames, which need no space
     if final.exists():
-        os.replace(final, folder / f".step-{step}.replaced")
-    os.replace(partial, final)
+        replace_file(final, folder / f".step-{step}.replaced")
+    replace_file(partial, final)
     try:
         sync_folder(folder)
-        os.replace(pointer, run / "latest")
+        replace_file(pointer, run / "latest")
         sync_folder(run)
     except OSError:
-        os.replace(final, partial)
+        replace_file(final, partial)
         raise
 
 
@@ -335,7 +335,7 @@ def _clean_up(folder: Path) -> OSError | None:
         name, kind = matched.groups()
         try:
             if kind == "replaced" and not (folder / name).exists():
-                os.replace(entry, folder / name)
+                replace_file(entry, folder / name)
             elif kind != "partial" and _has_unique_content(entry, folder / name, kind):
                 entry.rename(free_path(folder / f"{name}-kept"))
             elif entry.is_dir() and not entry.is_symlink():
@@ -385,7 +385,7 @@ def _prune(folder: Path, step: int, keep: int) -> None:
     by_worth = sorted(steps, key=lambda number: (number > step, -number))
     try:
         for number in by_worth[keep:]:  # renamed first, so that none is ever half deleted
-            os.replace(folder / f"step-{number}", folder / f".step-{number}.pruned")
+            replace_file(folder / f"step-{number}", folder / f".step-{number}.pruned")
         if error := _clean_up(folder):
             raise error
     except OSError as error:

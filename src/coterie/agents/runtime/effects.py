@@ -22,6 +22,7 @@ from coterie.sync.collective_ops import (
     CollectiveOp,
     SendRecv,
 )
+from coterie.training.learner import ModelLearner
 from coterie.transport.control.messages import Membership, WireMessage
 from coterie.types import Batch
 
@@ -66,6 +67,20 @@ class WatchMessages(WorkerEffect):
     """Return a function that tells a running computation whether such a message has arrived."""
 
     kind: type[WireMessage]
+
+
+@dataclass(frozen=True)
+class PrefetchLeases(WorkerEffect):
+    """Start to request a learner's remote samples as soon as they are leased."""
+
+    learner: ModelLearner
+
+
+@dataclass(frozen=True)
+class AwaitSamples(WorkerEffect):
+    """Wait for remote training samples, or raise Aborted if an urgent message arrives first."""
+
+    indices: list[int]
 
 
 @dataclass(frozen=True)
