@@ -139,11 +139,7 @@ def _join_once(
     try:
         address = address_towards(endpoint)  # the only one that the agent listens on
         transports = AgentTransports(address, key, name, client.inbox, forwarder)
-<<<<<<< HEAD
-        hello = make_hello(name, format_host_port(address, 0), best_device())  # it has no port yet
-=======
         hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
->>>>>>> all
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING and settings.serve is not None:
