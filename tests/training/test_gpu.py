@@ -78,6 +78,25 @@ def test_a_state_goes_on_on_another_device(pair: tuple[str, str], optimizer: str
     assert torch.equal(learn(first, 8), learn(second, 8))
 
 
+@pytest.mark.parametrize("pair", [("cuda", "mps"), ("mps", "cuda"), ("xpu", "mps")])
+def test_a_state_moves_between_kinds_of_accelerators(pair: tuple[str, str]) -> None:
+    with stand_in_gpu(pair[0]):
+        learn(first := learner(pair[0]), 0)
+        state = copy_to_cpu(first.weights()), copy_to_cpu(first.private_state())
+        expected_N = learn(first, 4)
+    with stand_in_gpu(pair[1]):
+        (second := learner(pair[1])).restore(*state)
+        assert torch.equal(learn(second, 4), expected_N)
+
+
+def test_a_float64_model_stays_on_the_cpu_of_a_mac() -> None:
+    pairs = TensorDataset(INPUTS.double(), PAIRS.tensors[1])
+    task = Supervised("t", lambda: model().double(), pairs, pairs)
+    with stand_in_gpu("mps"):
+        taught = ModelLearner(LearnerSetup(task, optim.AdamW, device="mps"))
+        assert (learn(taught, 0).dtype, taught.setup.device) == (torch.float64, "cpu")
+
+
 def test_stages_compute_on_the_gpu() -> None:
     taught = learner("cuda")
     first, second = taught.stages(("3",))

@@ -36,7 +36,7 @@ from coterie.cli import (
     train,
 )
 from coterie.cli.process_exit import exit_process
-from coterie.machine.torch_import import request_huge_pages
+from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
@@ -85,6 +85,7 @@ def main() -> None:
             stream.reconfigure(errors="replace", line_buffering=True)
     _let_threads_sleep_if_busy()
     request_huge_pages()
+    allow_cpu_fallback()
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:

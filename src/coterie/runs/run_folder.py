@@ -115,7 +115,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
             run_folder = resumed_folder or reserve_folder(runs, job.name)
             stack.enter_context(exclusive_use(run_folder))
             job_file = run_folder / "job.yaml"
-            previous_job = job_file.read_text() if job_file.exists() else None
+            previous_job = job_file.read_text("utf-8") if job_file.exists() else None
             write_job_file(run_folder, dump_job(job))
         except OSError as error:
             raise CoterieError(
@@ -159,7 +159,7 @@ def _folder_of_run(resume: Path) -> Path | None:
 def write_job_file(run_folder: Path, text: str) -> None:
     """Replace the job file of a run. On a full disk, the previous one is kept."""
     with atomic_write(run_folder / "job.yaml") as partial:
-        partial.write_text(text)
+        partial.write_text(text, "utf-8")
 
 
 class _RunMeta(BaseModel):

@@ -19,12 +19,7 @@ from coterie.errors import CoterieError, quoted
 from coterie.tasks.sharing.loading import may_lack_data
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
-from coterie.transport.control.messages import (
-    Goodbye,
-    JobRefused,
-    RunFailed,
-    ScriptEndedEarly,
-)
+from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
 
 MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
 MISSING_FILE = (

@@ -72,7 +72,8 @@ def run_joined_replica(
 
 def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
     """Open a model from files that another machine sent. `options` go to `open_model`."""
-    with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
+    # Windows cannot delete weights that the model has mapped into memory.
+    with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
         # Code is imported from next to `runs`, so that must be a private folder.
         run = Path(folder, "runs", "sent")
         run.mkdir(parents=True)
