@@ -70,7 +70,7 @@ def test_a_machine_stays_for_later_runs_and_after_a_reboot(tmp_path, has_address
         laptop.power_off()
         staying = laptop.start("join", "--stay")
         server = owner.start("serve", "small", "--invite")
-        server.await_output("laptop joined")
+        server.await_output("laptop ready")
         assert owner.shell("ss -Hltn sport = 8080").split()[3] == "127.0.0.1:8080"
         assert "laptop joins the runs" in owner.run("pairings")
         owner.run("pairings", "--revoke", "laptop")
