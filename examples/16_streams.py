@@ -44,7 +44,7 @@ def main(num_epochs: int) -> None:
             optimizer.zero_grad()
         with torch.no_grad():
             correct = model(images).argmax(dim=1) == labels
-        me.print(f"epoch {epoch}: accuracy {correct.double().mean().item():.3f}")
+        me.print(f"epoch {epoch}: accuracy {correct.float().mean().item():.3f}")
 
 
 if __name__ == "__main__":

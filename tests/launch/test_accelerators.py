@@ -44,7 +44,7 @@ def gpu_operations():
 @pytest.mark.parametrize("name", JOBS)
 def test_a_job_trains(name: str, tmp_path: Path, gpu_operations: set) -> None:
     job = coterie.load_job(EXAMPLES / name, ["agents=1", "until={steps: 3}", *JOBS[name]])
-    result = launch(job, runs=tmp_path, show=lambda event: None)
+    result = launch(job, runs=tmp_path, resume=None, show=lambda event: None)
     assert result.exit_code == 0, result.summary.get("error")
     assert gpu_operations
 

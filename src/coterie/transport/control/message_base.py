@@ -20,7 +20,8 @@ NonNegative = Annotated[float, Field(ge=0, lt=1e30, allow_inf_nan=False)]
 Positive = Annotated[float, Field(gt=1e-30, lt=1e30, allow_inf_nan=False)]
 LayerFields = tuple[str, NonNegative, Count, NonNegative, NonNegative]  # see `world.Layer`
 FilePath = Annotated[str, AfterValidator(_check_file_path)]  # a file within a checkpoint
-Endpoint = Annotated[str, Field(pattern=r"^([^\s:/#]+:[0-9]{1,5}(#.+)?)?$")]  # host:port#key
+# This is host:port#key, with an IPv6 host in brackets.
+Endpoint = Annotated[str, Field(pattern=r"^(([^\s:/#]+|\[[^\s/#]+\]):[0-9]{1,5}(#.+)?)?$")]
 
 
 class WireMessage(BaseModel):
