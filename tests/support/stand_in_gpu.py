@@ -79,7 +79,8 @@ def compute(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run an operation in main memory; RuntimeError if its tensors are on two devices."""
     tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
     is_on_gpu = any(isinstance(each, GpuTensor) for each in tensors)
-    are_apart = any(not isinstance(each, GpuTensor) and each.dim() for each in tensors)
+    operands = (args[0], args[2]) if op is aten.index_put_.default else tensors  # not the indices
+    are_apart = any(not isinstance(each, GpuTensor) and each.dim() for each in operands)
     if is_on_gpu and are_apart and op not in BETWEEN_DEVICES:
         raise RuntimeError(f"expected all tensors on one device, found cuda:0 and cpu in {op}")
     if not is_on_gpu and not kwargs:
