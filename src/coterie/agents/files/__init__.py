@@ -1,0 +1,1 @@
+"""Receives pretrained models and copies of the run. Loads no torch."""

@@ -1,0 +1,156 @@
+"""Fetches pretrained models from the run into this machine's cache."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import importlib
+import importlib.util
+import os
+import shutil
+import sys
+import tempfile
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.data import model_cache
+from coterie.data.model_files import SENDABLE_FILES, cached_snapshot, has_all_weights
+from coterie.errors import CoterieError, JobError
+from coterie.runs.event_text import printable
+from coterie.transport.fetch import messages
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
+from coterie.transport.fetch.files import FileInfo, block_hash
+from coterie.transport.fetch.messages import ModelListing, ModelRequest, NeededModels
+
+SOURCE_VARIABLE = "COTERIE_MODELS_FROM"
+SWITCH_INTERVAL_S = 0.0002
+SLOW_IMPORTS = ("transformers.modeling_layers", "transformers.modeling_utils", "peft")
+
+
+class ModelReceiver:
+    """Gets each model once, for all threads of an agent."""
+
+    def __init__(self, client: FetchClient) -> None:
+        self._client, self._pid = client, os.getpid()
+        self._models: dict[ModelRequest, Future[Path | None]] = {}
+        source = os.environ.get(SOURCE_VARIABLE) or "run"
+        if source not in ("run", "hub"):
+            raise JobError(f"{SOURCE_VARIABLE} is {source!r}. Set it to `run` or `hub`.")
+        self._only_folders = source == "hub"
+
+    def prefetch(self, root: Path) -> None:
+        """Start fetching the models that the job needs, unless they are folders below `root`."""
+        if importlib.util.find_spec("transformers"):
+            threading.Thread(target=self._prefetch, args=(root,), daemon=True).start()
+
+    def _prefetch(self, root: Path) -> None:
+        interval_s = sys.getswitchinterval()
+        with suppress(CoterieError):  # The error recurs when the model is loaded.
+            response = self._client.request(messages.NEEDED_MODELS, b"").result()
+            # Imports hold the GIL, for which each frame would otherwise wait 5 ms.
+            sys.setswitchinterval(SWITCH_INTERVAL_S)
+            for model in NeededModels.decode(response).models:
+                is_own = os.path.isdir(root / os.path.expanduser(model.name))
+                # The data can be tokenized while the weights arrive.
+                if not is_own and self.find(model.name, model.revision, with_weights=False):
+                    self.find(model.name, model.revision, model.with_weights)
+        sys.setswitchinterval(interval_s)
+
+    def find(self, name: str, revision: str | None, with_weights: bool) -> Path | None:
+        """Return the folder of a model, or None if the run does not send it."""
+        request = ModelRequest(
+            name=name, revision=revision, with_weights=with_weights, only_folders=self._only_folders
+        )
+        if os.getpid() != self._pid:  # A forked worker of a data loader has no connection.
+            return self.received().get(request)
+        own = Future[Path | None]()
+        if (model := self._models.setdefault(request, own)) is own:
+            try:
+                own.set_result(self._receive_with_retry(request))
+            except Exception as error:
+                del self._models[request]
+                own.set_exception(error)
+        elif threading.current_thread() is threading.main_thread():
+            _import_until(model.done)
+        return model.result()
+
+    def received(self) -> dict[ModelRequest, Path]:
+        """Return the folders of the models that have arrived."""
+        models = self._models.copy().items()
+        done = {key: each.result() for key, each in models if each.done() and not each.exception()}
+        return {request: folder for request, folder in done.items() if folder}
+
+    def _receive_with_retry(self, request: ModelRequest) -> Path | None:
+        try:
+            return self._receive(request)
+        except ProviderUnavailable:
+            raise
+        except FetchError:  # A restarted coordinator has to list the files again.
+            return self._receive(request)
+
+    def _receive(self, request: ModelRequest) -> Path | None:
+        response = self._client.request(messages.MODEL_LISTING, request.encode())
+        listing, name = ModelListing.decode(response.result()), request.name
+        if listing.reason:
+            text = f"The run does not send the model {name}, because {listing.reason}."
+            print(printable(f"{text} This machine has to load it itself."), flush=True)
+        if not listing.files:
+            return None
+        if refused := [file for file in listing.files if not SENDABLE_FILES.fullmatch(file)]:
+            raise JobError(
+                f"The run sent {refused[0]!r:.80} with the model {name}, but only safetensors, "
+                "configuration and tokenizer files are accepted. Do not join this run."
+            )
+        own = cached_snapshot(name, listing.commit) if listing.commit else None
+        if own and all(_has_size(own / file, info) for file, info in listing.files.items()):
+            return own
+        folder = self._download(request, listing, own)
+        if request.with_weights and not has_all_weights(folder, listing.files):
+            raise JobError(f"The run sent only a part of {name}. Check the model on its machine.")
+        return folder
+
+    def _download(self, request: ModelRequest, listing: ModelListing, own: Path | None) -> Path:
+        models, files = _writable(model_cache.cache_folder() / model_cache.MODELS), listing.files
+        folder = models / block_hash(ModelListing(files=files).encode())[:32]
+
+        def similar_files(file: str) -> list[Path]:
+            others = (other for other in (own, *models.iterdir()) if other)
+            return [other / file for other in others if _has_size(other / file, files[file])]
+
+        part = "weights" if request.with_weights else "configuration and tokenizer"
+        what = f"the {part} of {request.name}"
+        request_block = functools.partial(self._client.request, messages.MODEL_BLOCKS)
+        with model_cache.transfer_lock(folder):
+            with suppress(OSError):  # The download explains what is wrong with the disk.
+                model_cache.mark_used(folder, request.name)
+            Download(request_block, folder, what, model_cache.DISK_REMEDY, similar_files).run(files)
+        return folder
+
+
+def _has_size(path: Path, info: FileInfo) -> bool:
+    return path.is_file() and path.stat().st_size == info.num_bytes
+
+
+def _writable(folder: Path) -> Path:
+    """Return a folder, or a temporary one if it is read-only, as it is in some containers."""
+    with suppress(OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+    if os.access(folder, os.W_OK):
+        return folder
+    print(f"{folder} is not writable. Set HF_ASSETS_CACHE to keep models for later runs.")
+    temporary = tempfile.mkdtemp(prefix="coterie-")
+    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
+    return Path(temporary)
+
+
+def _import_until(is_done: Callable[[], bool]) -> None:
+    """Use the time of a transfer for the imports that loading the model needs."""
+    for module in SLOW_IMPORTS:
+        if not is_done():
+            with suppress(ImportError):
+                importlib.import_module(module)

@@ -1,0 +1,1 @@
+"""Provides pretrained models and copies of the run to other machines."""

@@ -1,0 +1,120 @@
+"""Sends agents the pretrained models that a job names, and no others."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.user_code import read_sources
+from coterie.data.model_files import (
+    download_snapshot,
+    has_all_weights,
+    is_model_folder,
+    model_files,
+)
+from coterie.data.received_models import backup_model, read_origin
+from coterie.transport.fetch import messages
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.files import BlockServer
+from coterie.transport.fetch.messages import ModelListing, ModelRequest, NeededModels
+
+
+@dataclass(frozen=True)
+class ModelOffer:
+    """The models that agents may request."""
+
+    root: Path = Path()
+    needed: Sequence[ModelRequest] = ()  # Agents fetch these while they import torch.
+    names: Collection[str] = ()  # Agents fetch these when their code loads them.
+    folders: Mapping[str, Path] = field(default_factory=dict)  # for names that are not paths
+
+    @classmethod
+    def of(cls, job: Job) -> ModelOffer:
+        """Offer the model of a built-in task, and any whose name is in the job or its code."""
+        task, needed = job.task, []
+        if isinstance(task, LanguageModelSpec):
+            # The agent first has to see whether the model really has code of its own.
+            is_whole = not task.trust_remote_code
+            needed = [ModelRequest(name=task.model, revision=task.revision, with_weights=is_whole)]
+        elif isinstance(task, ImagesSpec) and task.pretrained:
+            needed = [ModelRequest(name=task.pretrained)]
+        names = set(_strings(job.model_dump(include={"task", "script"})))
+        for text in read_sources(job).values():
+            with suppress(SyntaxError, ValueError):
+                nodes = ast.walk(ast.parse(text))
+                names.update(_strings([n.value for n in nodes if isinstance(n, ast.Constant)]))
+        return cls(Path(job.root), needed, names)
+
+    def includes(self, name: str) -> bool:
+        """Return whether a model is offered. timm expands `resnet18` to `timm/resnet18.TAG`."""
+        needed, short = {model.name for model in self.needed}, name.removeprefix("timm/")
+        is_timm = name != short and "/" not in short and {short, short.partition(".")[0]} & needed
+        return name in needed or name in self.names or bool(is_timm)
+
+
+def _strings(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield from filter(None, (value, value.partition("=")[2]))  # as in --model=NAME
+    elif isinstance(value, Mapping | list | tuple):
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _strings(part)
+
+
+class ModelProvider:
+    """Lists and serves the offered models. It downloads those that this machine lacks."""
+
+    def __init__(self, broker: FetchBroker, offer: ModelOffer) -> None:
+        self._offer, self._blocks = offer, BlockServer()
+        self._snapshot = functools.cache(download_snapshot)
+        needed = NeededModels(models=list(offer.needed)).encode()
+        broker.provide(messages.NEEDED_MODELS, lambda agent, body: needed)
+        broker.provide(messages.MODEL_BLOCKS, self._blocks.respond)
+        broker.provide(
+            messages.MODEL_LISTING,
+            lambda agent, body: self._list(ModelRequest.decode(body)).encode(),
+        )
+
+    def prepare(self) -> None:
+        """Hash the needed models in the background, so that the first agent need not wait."""
+        for model in self._offer.needed:
+            threading.Thread(target=self._list, args=(model,), daemon=True).start()
+
+    def _list(self, request: ModelRequest) -> ModelListing:
+        if not self._offer.includes(request.name):
+            return ModelListing(reason="neither the job nor its code contains this name")
+        try:
+            return self._list_files(request)
+        except OSError as error:
+            return ModelListing(reason=f"its files cannot be read ({error.strerror})")
+
+    def _list_files(self, request: ModelRequest) -> ModelListing:
+        folder, commit = self._own_folder(request), None
+        if folder is None:
+            if request.only_folders:
+                return ModelListing()
+            folder = self._snapshot(request.name, request.revision, request.with_weights)
+            if folder is None:
+                self._snapshot.cache_clear()
+                return ModelListing(reason="its machine neither has it nor can download it")
+            commit = folder.name
+        origin, revision = read_origin(folder)
+        is_from_hub = bool(commit or (origin and ":" not in (revision or "")))
+        files = model_files(folder, request.with_weights, is_from_hub)
+        if request.with_weights and not has_all_weights(folder, files):
+            self._snapshot.cache_clear()
+            return ModelListing(reason="it lacks the weights in safetensors format")
+        return ModelListing(files=self._blocks.add(files), commit=commit)
+
+    def _own_folder(self, request: ModelRequest) -> Path | None:
+        path = self._offer.folders.get(request.name) or Path(request.name).expanduser()
+        # A script's paths are relative to the working directory.
+        found = next(filter(is_model_folder, (self._offer.root / path, path)), None)
+        return found or backup_model(request.name, request.revision, request.with_weights)

@@ -1,0 +1,89 @@
+"""The cache of received models and of the layers of split models, beside the Hub's own cache.
+
+    models/HASH/     the files of a model, named by the hash of their contents
+    weights/HASH/    the tensors of a split model
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from coterie.errors import CoterieError
+
+if TYPE_CHECKING:
+    from filelock import BaseFileLock
+
+MODELS, LAYERS = "models", "weights"
+NAME_FILE = ".name"
+DISK_REMEDY = (
+    "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
+    "folder."
+)
+
+
+def cache_folder() -> Path:
+    """Return the folder of the cache, which follows HF_HOME and HF_ASSETS_CACHE."""
+    try:
+        from huggingface_hub import constants
+    except ImportError:
+        home = os.environ.get("HF_HOME") or Path.home() / ".cache" / "huggingface"
+        return Path(os.environ.get("HF_ASSETS_CACHE") or Path(home, "assets"), "coterie")
+    return Path(constants.HF_ASSETS_CACHE, "coterie")
+
+
+def mark_used(folder: Path, name: str) -> None:
+    """Create a folder of the cache, and record its model's name and the time."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / NAME_FILE).write_text(name, encoding="utf-8")
+
+
+def transfer_lock(folder: Path) -> BaseFileLock:
+    """Return the lock that a process holds while it fills or removes a folder."""
+    from filelock import FileLock
+
+    return FileLock(folder.with_suffix(".lock"))
+
+
+@dataclass(frozen=True)
+class CachedModel:
+    """Everything that the cache holds under one name."""
+
+    name: str
+    folders: tuple[Path, ...]
+    num_bytes: int
+    last_used_s: float  # Unix time
+
+    def remove(self) -> None:
+        """Delete the files, or raise CoterieError if that is not possible now."""
+        try:
+            for folder in self.folders:
+                with transfer_lock(folder).acquire(timeout=0):
+                    shutil.rmtree(folder)
+        except OSError as error:
+            cause = "an agent is receiving it" if isinstance(error, TimeoutError) else error
+            raise CoterieError(
+                f"{self.name} cannot be removed: {cause}. Stop this machine's agents, and try "
+                "again."
+            ) from error
+
+
+def cached_models() -> list[CachedModel]:
+    """List the cache, the most recently used model first."""
+    folders: dict[str, list[Path]] = {}
+    for kind in (MODELS, LAYERS):
+        for folder in filter(Path.is_dir, (cache_folder() / kind).glob("*")):
+            file = folder / NAME_FILE
+            name = file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""
+            folders.setdefault(name or folder.name, []).append(folder)
+    models = [_measure(name, tuple(each)) for name, each in folders.items()]
+    return sorted(models, key=lambda model: -model.last_used_s)
+
+
+def _measure(name: str, folders: tuple[Path, ...]) -> CachedModel:
+    files = [path.stat() for folder in folders for path in folder.rglob("*") if path.is_file()]
+    num_bytes = sum({file.st_ino: file.st_size for file in files}.values())  # Links count once.
+    return CachedModel(name, folders, num_bytes, max((f.st_mtime for f in files), default=0.0))

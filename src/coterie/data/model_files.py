@@ -1,0 +1,87 @@
+"""Selects the files of a pretrained model that may be sent. They hold neither code nor pickles."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+CONFIG_FILE, ADAPTER_FILE = "config.json", "adapter_config.json"
+INDEX_FILE = "model.safetensors.index.json"
+TEMPLATES = "additional_chat_templates"
+TEXT_SUFFIXES = ("json", "txt", "jinja", "model", "tiktoken", "spm", "codes")
+SENDABLE_FILES = re.compile(
+    rf"({TEMPLATES}/)?[^./\\][^/\\]*\.(safetensors|{'|'.join(TEXT_SUFFIXES)})"
+)
+# The files of a model, an adapter and a tokenizer. Anything else in a user's folder may be private.
+HUGGINGFACE_FILES = re.compile(
+    r".*\.safetensors(\.index\.json)?|.*\.(model|tiktoken|spm|codes|jinja)|(\w+_)?config\.json"
+    r"|(tokenizer|special_tokens_map|added_tokens|(\w+_)?vocab(-\w+)?|merges|chat_template"
+    r"|normalizer|tekken)\.(json|txt)"
+)
+HUB_WEIGHTS = ("model.safetensors", "model*-of-*.safetensors")
+
+
+def is_model_folder(folder: Path) -> bool:
+    """Return whether `save_pretrained` has written a model, an adapter or a tokenizer there."""
+    names = (CONFIG_FILE, ADAPTER_FILE, "tokenizer_config.json")
+    return any((folder / name).is_file() for name in names)
+
+
+def model_files(folder: Path, with_weights: bool, is_from_hub: bool = False) -> dict[str, Path]:
+    """Return the files of a model by their relative names."""
+
+    def is_wanted(path: Path) -> bool:
+        if path.suffix == ".safetensors":
+            return with_weights and (not is_from_hub or any(map(path.match, HUB_WEIGHTS)))
+        return is_from_hub or bool(HUGGINGFACE_FILES.fullmatch(path.name))
+
+    paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES}/*")])
+    files = {p.relative_to(folder).as_posix(): p for p in paths if p.is_file() and is_wanted(p)}
+    return {name: path for name, path in files.items() if SENDABLE_FILES.fullmatch(name)}
+
+
+def has_all_weights(folder: Path, names: Collection[str]) -> bool:
+    """Return whether `from_pretrained` would read all weights from the named safetensors files."""
+    weights = {name for name in names if name.endswith(".safetensors")}
+    if weights & {"model.safetensors", "adapter_model.safetensors"}:
+        return True
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        return set(json.loads((folder / INDEX_FILE).read_bytes())["weight_map"].values()) <= weights
+    return False
+
+
+def names_own_code(folder: Path) -> bool:
+    """Return whether a model's configuration refers to Python code."""
+    try:
+        return any("auto_map" in json.loads(p.read_bytes()) for p in folder.glob("*config.json"))
+    except (ValueError, TypeError):
+        return True
+
+
+def cached_snapshot(name: str, revision: str | None) -> Path | None:
+    """Return a model's folder in the Hub cache, which may be incomplete, without the network."""
+    with suppress(ImportError, ValueError):
+        from huggingface_hub import try_to_load_from_cache
+
+        if isinstance(path := try_to_load_from_cache(name, CONFIG_FILE, revision=revision), str):
+            return Path(path).parent
+    return None
+
+
+def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Path | None:
+    """Complete a model in the Hub cache if the Hub can be reached, and return its folder."""
+    patterns = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
+    try:
+        from huggingface_hub import snapshot_download
+
+        other_formats = [f"*/*.{suffix}" for suffix in ("safetensors", "json", "txt", "model")]
+        return Path(
+            snapshot_download(
+                name, revision=revision, allow_patterns=patterns, ignore_patterns=other_formats
+            )
+        )
+    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+        return cached_snapshot(name, revision)

@@ -1,0 +1,128 @@
+"""Brings listed files into a folder, and requests only the blocks that this machine lacks.
+
+A file gets its name once all its blocks are verified. It is never modified afterwards, so it can be
+shared through hard links. Only one download may use a folder at a time.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from coterie.errors import JobError
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import (
+    BLOCK_BYTES,
+    FileInfo,
+    Listing,
+    block_hash,
+    describe,
+    link_or_copy,
+    read_block,
+)
+from coterie.transport.fetch.progress import TransferProgress, check_free_space
+
+MAX_OPEN_REQUESTS = 16
+PARTIAL_FOLDER = ".partial"
+
+
+class _Block(NamedTuple):
+    name: str
+    number: int
+    num_bytes: int
+    sha256: str
+    local_file: Path | None  # another file that has this block at the same position
+
+
+@dataclass(frozen=True)
+class Download:
+    """Where files come from and go to, and how messages describe them."""
+
+    request_block: Callable[[bytes], Future[bytes]]
+    folder: Path
+    what: str
+    disk_remedy: str
+    similar_files: Callable[[str], Iterable[Path]] = lambda name: ()
+    shows_progress: bool = True
+
+    def run(self, listing: Listing) -> None:
+        """Complete the folder. Raise FetchError if the run fails, and JobError if the disk does."""
+        try:
+            (self.folder / PARTIAL_FOLDER).mkdir(parents=True, exist_ok=True)
+            names = [name for name in listing if _content(self.folder / name) != listing[name]]
+            blocks = [block for name in names for block in self._prepare(name, listing[name])]
+            num_bytes = sum(block.num_bytes for block in blocks)
+            check_free_space(self.folder, num_bytes, self.what, self.disk_remedy)
+            self._receive(blocks)
+            for name in names:
+                self._finish(name, listing[name])
+            shutil.rmtree(self.folder / PARTIAL_FOLDER)
+        except OSError as error:
+            raise JobError(
+                f"Cannot store {self.what} in {self.folder}: {error.strerror or error}. "
+                f"{self.disk_remedy}"
+            ) from error
+
+    def _partial(self, name: str) -> Path:
+        return self.folder / PARTIAL_FOLDER / block_hash(name.encode())[:32]
+
+    def _prepare(self, name: str, info: FileInfo) -> list[_Block]:
+        """Return the blocks that a file lacks. An identical local file is linked instead."""
+        local: dict[tuple[int, str], Path] = {}
+        for path in self.similar_files(name):
+            if (content := _content(path)) == info:
+                link_or_copy(path, self.folder / name)
+                self._partial(name).unlink(missing_ok=True)
+                return []
+            local |= dict.fromkeys(enumerate(content.blocks if content else ()), path)
+        self._partial(name).touch()
+        present = set(enumerate(describe(self._partial(name)).blocks))
+        return [
+            _Block(name, number, info.block_bytes(number), sha256, local.get((number, sha256)))
+            for number, sha256 in enumerate(info.blocks)
+            if (number, sha256) not in present
+        ]
+
+    def _receive(self, blocks: Sequence[_Block]) -> None:
+        for block in blocks:
+            if block.local_file:
+                self._write(block, read_block(block.local_file, block.number, block.num_bytes))
+        remote = [block for block in blocks if not block.local_file]
+        num_bytes = sum(block.num_bytes for block in remote)
+        progress = TransferProgress(self.what, num_bytes) if self.shows_progress else None
+        responses = deque[Future[bytes]]()
+        for position, block in enumerate(remote):
+            for later in remote[position + len(responses) : position + MAX_OPEN_REQUESTS]:
+                responses.append(self.request_block(later.sha256.encode()))
+            self._write(block, responses.popleft().result())
+            if progress:
+                progress.add(block.num_bytes)
+
+    def _write(self, block: _Block, data: bytes) -> None:
+        if len(data) != block.num_bytes or block_hash(data) != block.sha256:
+            raise FetchError(
+                f"The file {block.name} of {self.what} does not match its SHA-256. Make sure that "
+                "nothing modifies it on the run's machine, and join again."
+            )
+        with self._partial(block.name).open("r+b") as file:
+            file.seek(block.number * BLOCK_BYTES)
+            file.write(data)
+
+    def _finish(self, name: str, info: FileInfo) -> None:
+        if not self._partial(name).exists():  # It was linked.
+            return
+        with self._partial(name).open("r+b") as file:
+            file.truncate(info.num_bytes)
+            os.fsync(file.fileno())
+        (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        os.replace(self._partial(name), self.folder / name)
+
+
+def _content(path: Path) -> FileInfo | None:
+    return describe(path) if path.is_file() else None

@@ -1,0 +1,83 @@
+"""The services that send models and backups over the fetch channel, and their JSON messages."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import BaseModel, Field, ValidationError
+
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import Listing
+
+# Each service has its own thread, so a slow listing delays neither blocks nor reports.
+NEEDED_MODELS, MODEL_LISTING, MODEL_BLOCKS = "needed models", "model listings", "model files"
+BACKUP_STATUS, BACKUP_BLOCKS = "backup status", "backup files"
+DATA_LISTING, RUN_LISTING = "data listings", "run listings"
+
+
+class Message(BaseModel, frozen=True):
+    """A request or a response."""
+
+    def encode(self) -> bytes:
+        """Return the message as JSON."""
+        return self.model_dump_json().encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Validate a message from another machine, or raise FetchError."""
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError as error:
+            raise FetchError(
+                f"The other machine sent an invalid message ({error.errors()[0]['msg']}). Install "
+                "the same version of Coterie on both machines."
+            ) from None
+
+
+class ModelRequest(Message, frozen=True):
+    """Asks for the listing of a model, which is named as in the job or the code."""
+
+    name: str
+    revision: str | None = None
+    with_weights: bool = True
+    only_folders: bool = False  # The agent downloads models from the Hub itself.
+
+
+class NeededModels(Message, frozen=True):
+    """The models that an agent can fetch before it knows the job."""
+
+    models: list[ModelRequest]
+
+
+class ModelListing(Message, frozen=True):
+    """The files of a model, or the reason why the run does not send it."""
+
+    files: Listing = Field(default_factory=dict)
+    commit: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")] | None = None
+    reason: str = ""
+
+
+class BackupReport(Message, frozen=True):
+    """What the backup machine has. It sends this every second."""
+
+    version: str = ""  # of the copy
+    step: int = 0
+    command: str = ""  # that resumes from the copy
+    problem: str = ""  # why the last attempt failed
+    missing: str = ""  # what a resume needs in addition to the copy
+    is_leaving: bool = False
+
+
+class BackupStatus(Message, frozen=True):
+    """What the run has to copy."""
+
+    version: str  # "" before the first checkpoint
+    run_id: Annotated[str, Field(pattern=r"^[0-9a-f]{6}$")]
+    phase: Literal["training", "ending", "ended"]
+
+
+class BackupListing(Message, frozen=True):
+    """The data files of a job, or one version of its run."""
+
+    files: Listing
+    version: str = ""
