@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained import pretrained_errors
+from coterie.data.received_models import read_origin, received_model
 from coterie.errors import JobError
 
 DIGEST_PREFIX = "sha256:"
@@ -18,11 +20,18 @@ PINNED = re.compile(r"[0-9a-f]{40}|sha256:[0-9a-f]{64}")
 CONFIG_FILE = "config.json"
 
 
-def locate(spec: LanguageModelSpec, root: str | Path) -> tuple[str, str | None]:
-    """Return the name and the revision that `from_pretrained` needs for a job's base model."""
+def locate(
+    spec: LanguageModelSpec, root: str | Path, with_weights: bool = False
+) -> tuple[str, str | None]:
+    """Return the name and the revision that `from_pretrained` needs for a job's base model.
+
+    An agent that receives the model from its run waits for the weights only with `with_weights`.
+    """
     folder = Path(root, Path(spec.model).expanduser())
     is_digest = (spec.revision or "").startswith(DIGEST_PREFIX)
-    if not folder.is_dir():
+    if not os.path.isdir(folder):  # Another user's home folder may not even be readable.
+        if sent := received_model(spec.model, spec.revision, with_weights, spec.trust_remote_code):
+            return str(sent), None
         if is_digest:
             raise JobError(
                 f"The run's base model is the folder {folder}, which does not exist on this "
@@ -34,7 +43,7 @@ def locate(spec: LanguageModelSpec, root: str | Path) -> tuple[str, str | None]:
             f"{folder} holds an adapter, but fine-tuning starts from a whole model. Create one "
             f"with: coterie export {spec.model} --to huggingface --merge"
         )
-    if spec.revision and not is_digest:
+    if spec.revision and not is_digest and read_origin(folder)[1] != spec.revision:
         raise JobError(
             f"`task.revision` names a version on the Hub, but {folder} is a local folder. Remove "
             "the revision, or rename the folder."
@@ -44,8 +53,8 @@ def locate(spec: LanguageModelSpec, root: str | Path) -> tuple[str, str | None]:
 
 def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
     """Raise JobError if the weights in a model's folder are not those that the job has pinned."""
-    name, revision = locate(spec, root)
-    if spec.revision and revision is None and _digest(Path(name)) != spec.revision:
+    name, _ = locate(spec, root, with_weights=True)
+    if (spec.revision or "").startswith(DIGEST_PREFIX) and _digest(Path(name)) != spec.revision:
         raise JobError(
             f"The weights in {name} are not those with which the run was started. Restore them, "
             "or start a new run without `task.revision`."

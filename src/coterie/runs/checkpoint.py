@@ -88,6 +88,18 @@ def save(
     return folder / f"step-{step}"
 
 
+def move_into(run: Path, saved: LoadedCheckpoint) -> None:
+    """Make a verified checkpoint on the same disk the only one of a run folder."""
+    folder = run / "checkpoints"
+    folder.mkdir(exist_ok=True)
+    _clean_up(folder)
+    for inner in (saved.folder, *filter(Path.is_dir, saved.folder.rglob("*"))):
+        sync_folder(inner)
+    os.replace(saved.folder, folder / f".step-{saved.step}.partial")
+    _commit(run, saved.step)
+    _prune(folder, saved.step, keep=1)
+
+
 def load(path: Path) -> LoadedCheckpoint:
     """Load a checkpoint folder, or the latest checkpoint of a run folder.
 

@@ -347,7 +347,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
-    "approximate",
+    *("approximate", "backup"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

@@ -17,7 +17,7 @@ OWN_FILES = re.compile(
     r"|\.in-use|(agent-\d+|coordinator|hub|spare)\.log(\.1)?|best(-.+)?\.safetensors"
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
-    r"|terms\.json|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
+    r"|terms\.json|\.backup|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
     r"|\..+\.[0-9a-f]{8}\.partial"
 )
 

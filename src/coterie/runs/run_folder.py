@@ -18,6 +18,7 @@ from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs import checkpoint
+from coterie.runs.backup_folder import release_backup
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_log import WARNING_PREFIX, StoredEvents
 from coterie.runs.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
@@ -114,6 +115,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
         try:
             run_folder = resumed_folder or reserve_folder(runs, job.name)
             stack.enter_context(exclusive_use(run_folder))
+            release_backup(run_folder)
             job_file = run_folder / "job.yaml"
             previous_job = job_file.read_text() if job_file.exists() else None
             write_job_file(run_folder, dump_job(job))

@@ -12,6 +12,7 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from coterie.config.installed import require_package
+from coterie.data.received_models import received_model
 from coterie.errors import JobError, quoted
 from coterie.serving.hub import download
 from coterie.serving.huggingface import load_folder
@@ -63,7 +64,8 @@ def base_folder(folder: Path) -> Path:
         if (candidate / HUGGINGFACE_FILE).is_file():
             return candidate
     try:
-        return download(name, config.get("revision"))
+        revision = config.get("revision")
+        return received_model(name, revision) or download(name, revision)
     except JobError as error:
         raise JobError(
             f"The base model of the adapter {folder} cannot be opened. {error} If it has moved, "

@@ -91,8 +91,8 @@ class ModelSource:
     def cache(self) -> WeightsCache:
         """This machine's cache for these weights."""
         if self.revision and self.commit is None:
-            return WeightsCache(self.revision)
-        return WeightsCache(f"{self.name}@{self.revision}/{self.stamp}")
+            return WeightsCache(self.name, self.revision)
+        return WeightsCache(self.name, f"{self.name}@{self.revision}/{self.stamp}")
 
     def build_config(self) -> Any:
         """Return a new configuration object of transformers."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from coterie.data.model_cache import DISK_REMEDY, LAYERS, cache_folder, mark_used
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.shards.weights_files import LocalFile, TensorInfo, TensorPlace
@@ -70,10 +71,8 @@ class CachedTensor:
 class WeightsCache:
     """The cache of one version of one model. Several processes may use it at once."""
 
-    def __init__(self, version: str) -> None:
-        from huggingface_hub import constants
-
-        self.folder = Path(constants.HF_ASSETS_CACHE, "coterie", "weights", _file_name(version))
+    def __init__(self, model: str, version: str) -> None:
+        self.folder, self._model = cache_folder() / LAYERS / _file_name(version), model
 
     def path(self, name: str) -> Path:
         """Return the file of a tensor."""
@@ -90,6 +89,7 @@ class WeightsCache:
         """Store the list of the model's tensors, and remove what killed processes left behind."""
         with cache_file(self.folder / "tensors.json") as file:
             file.write(json.dumps(listing).encode())
+            mark_used(self.folder, self._model)
         for path in self.folder.glob(".*.partial"):
             with suppress(OSError):
                 if (self.folder.stat().st_mtime - path.stat().st_mtime) > ABANDONED_AFTER_S:
@@ -106,7 +106,7 @@ def cache_file(path: Path) -> Iterator[BinaryIO]:
     except OSError as error:
         raise JobError(
             f"The model's weights cannot be cached in {path.parent}: {error.strerror or error}. "
-            "Free some space, or set HF_ASSETS_CACHE to another folder."
+            f"{DISK_REMEDY}"
         ) from error
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
@@ -13,6 +15,7 @@ from coterie.shards.weights_files import LocalFile
 
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 MAX_TRIES = 3
+PROBE_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,20 @@ class HubFile:
 
         with pretrained_errors(self.model):
             return Path(hf_hub_download(self.model, self.name, revision=self.commit))
+
+    def is_reachable(self) -> bool:
+        """Return whether the Hub soon sends this file. A firewall may silently drop requests."""
+        has_responded = threading.Event()
+
+        def probe() -> None:
+            with suppress(Exception):
+                self._request(0, memoryview(bytearray(1)))
+                has_responded.set()
+
+        thread = threading.Thread(target=probe, daemon=True)
+        thread.start()
+        thread.join(PROBE_TIMEOUT_S)
+        return has_responded.is_set()
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill the buffer with the bytes from `start` on, or raise JobError."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import torch
 
+from coterie.data.model_cache import DISK_REMEDY
 from coterie.errors import JobError
 from coterie.shards.weights import (
     ModelSource,
@@ -20,6 +22,8 @@ from coterie.shards.weights_cache import CachedTensor, cache_file
 from coterie.shards.weights_files import TensorPlace, bytes_of
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
+from coterie.transport.fetch.files import block_hash
+from coterie.transport.fetch.progress import TransferProgress, check_free_space
 
 if TYPE_CHECKING:
     from coterie.stages.pool import RemoteAgent
@@ -31,6 +35,8 @@ class WeightsService:
     def __init__(self, context: StageContext) -> None:
         self._tensors: dict[tuple[str, str], CachedTensor] = {}  # by model and name
         self._transfers: dict[tuple[str, str], Generator[bool, memoryview, None]] = {}
+        self._progress: dict[str, TransferProgress] = {}  # by model
+        self._reaches_hub: dict[str, bool] = {}
 
     @command
     def missing(self, request: Message) -> Message:
@@ -42,26 +48,39 @@ class WeightsService:
         tensors, model = cached_tensors(source), source.cache.folder.name
         names = [name for name in request.values["names"] if not tensors[name].is_present]
         self._tensors |= {(model, name): tensors[name] for name in names}
+        num_bytes, what = sum(tensors[n].info.num_bytes for n in names), f"layers of {source.name}"
+        check_free_space(source.cache.folder, num_bytes, what, DISK_REMEDY)
+        self._progress[model] = TransferProgress(what, num_bytes)
+        self._reaches_hub.pop(model, None)
         return Message({"names": names, "model": model})
 
     @command
     def download(self, request: Message) -> Message:
         """Try to download a tensor from the Hub, which this machine may be unable to reach."""
-        try:
-            self._tensors[request.values["model"], request.values["name"]].fetch()
-        except JobError:
-            return Message({"is_done": False})
-        return Message({"is_done": True})
+        model = request.values["model"]
+        tensor = self._tensors[model, request.values["name"]]
+        if model not in self._reaches_hub:
+            self._reaches_hub[model] = tensor.origin is not None and tensor.origin.is_reachable()
+        if self._reaches_hub[model]:
+            with suppress(JobError):
+                tensor.fetch()
+                self._progress[model].add(tensor.info.num_bytes)
+                return Message({"is_done": True})
+        return Message({"is_done": False})
 
     @command
     def receive(self, request: Message) -> None:
         """Store the next block of a tensor. A first block discards an unfinished transfer."""
         key = request.values["model"], request.values["name"]
+        block = bytes_of(request.tensors["block"])
+        if block_hash(block) != request.values["sha256"]:
+            raise JobError(f"The weight {key[1]} was damaged on its way here. Join again.")
         if request.values["is_first"]:
             self._transfers[key] = _receive(self._tensors[key])
             next(self._transfers[key])
-        if self._transfers[key].send(bytes_of(request.tensors["block"])):
+        if self._transfers[key].send(block):
             del self._transfers[key]
+        self._progress[key[0]].add(len(block))
 
 
 def _receive(tensor: CachedTensor) -> Generator[bool, memoryview, None]:
@@ -102,5 +121,6 @@ async def _send(agent: RemoteAgent, key: dict[str, str], place: TensorPlace) -> 
     blocks, is_first = place.blocks(), True
     while (block := await asyncio.to_thread(lambda: next(blocks, None))) is not None:
         tensors = {"block": torch.frombuffer(block, dtype=torch.uint8)}
-        await agent.call("weights.receive", Message({**key, "is_first": is_first}, tensors))
+        values = {**key, "is_first": is_first, "sha256": await asyncio.to_thread(block_hash, block)}
+        await agent.call("weights.receive", Message(values, tensors))
         is_first = False

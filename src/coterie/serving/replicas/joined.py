@@ -13,6 +13,8 @@ from typing import Any
 
 import yaml
 
+from coterie.data.received_models import received_model
+from coterie.errors import JobError
 from coterie.machine.event_loop import run_with_sockets
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
@@ -72,6 +74,10 @@ def run_joined_replica(
 
 def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
     """Open a model from files that another machine sent. `options` go to `open_model`."""
+    if not files.files:
+        if (received := received_model(name, files.version)) is None:
+            raise JobError(f"The server did not send {name}. Save it in safetensors format.")
+        return replace(open_model(str(received), **options), name=name, version=files.version)
     with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
         # Code is imported from next to `runs`, so that must be a private folder.
         run = Path(folder, "runs", "sent")

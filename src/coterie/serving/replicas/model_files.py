@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import mmap
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from coterie.data.model_files import HUGGINGFACE_FILES
 from coterie.runs.best_weights import best_file
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.runs.stored_weights import StoredWeights
@@ -17,11 +17,6 @@ from coterie.serving.source import Source
 
 EVENTS_FILE = "events.jsonl"
 LOAD = b"LOAD"  # sent in place of an HTTP method to load a new model
-# The files of a model, an adapter and a tokenizer. Anything else in a folder may be private.
-HUGGINGFACE_FILES = re.compile(
-    r".*\.safetensors(\.index\.json)?|.*\.(model|tiktoken|spm)|(\w+_)?config\.json"
-    r"|(tokenizer|special_tokens_map|added_tokens|vocab|merges|chat_template)\.(json|txt|jinja)"
-)
 
 
 @dataclass(frozen=True)
@@ -30,7 +25,7 @@ class ModelFiles:
 
     version: str
     learner: str  # set for one of several separate tasks
-    files: dict[str, Any]  # their contents by name
+    files: dict[str, Any]  # their contents by name, or none if the receiver fetches a model folder
 
     @classmethod
     def read(cls, source: Source, step: str) -> ModelFiles:

@@ -6,6 +6,7 @@ It has its own connections and threads, so that heartbeats never wait behind a l
 from __future__ import annotations
 
 import itertools
+import secrets
 import time
 from typing import Any, NamedTuple
 
@@ -43,7 +44,7 @@ class FetchBroker(Endpoint):
         self._providers: dict[tuple[str, str], bytes] = {}  # by service and agent
         self._forwarded: dict[int, _Forwarded] = {}
         # A provider may still respond to a request of the previous coordinator.
-        self._numbers = itertools.count(time.time_ns())
+        self._numbers = itertools.count(secrets.randbits(52))
         self._authenticator = ThreadAuthenticator(self._context)
         self._authenticator.start()
         self._authenticator.configure_curve_callback("*", admission)

@@ -21,6 +21,7 @@ from coterie.transport.control.channel import (
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.port_forwarder import FETCH_IDENTITY_BYTES
+from coterie.transport.control.tcp import connect
 from coterie.transport.fetch.endpoint import (
     Endpoint,
     FetchError,
@@ -61,10 +62,9 @@ class FetchClient(Endpoint):
         dealer.curve_serverkey = key.server_public
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         dealer.connect_timeout, dealer.reconnect_ivl = CONNECT_TIMEOUT_MS, RECONNECT_MS
-        dealer.ipv6 = endpoint.startswith("[")
         self._handshakes = HandshakeMonitor(dealer)
         self._readers[self._handshakes.socket] = self._on_handshake
-        dealer.connect(f"tcp://{endpoint}")
+        connect(dealer, endpoint)
         self._thread.start()
 
     def request(

@@ -15,6 +15,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, NonNegativeInt, model_validator
 
+from coterie.machine.atomic_file import atomic_write
 from coterie.transport.fetch.endpoint import FetchError
 
 BLOCK_BYTES = 1 << 20
@@ -61,7 +62,7 @@ def _describe(path: Path, num_bytes: int, version: object) -> FileInfo:
         return FileInfo(num_bytes=num_bytes, blocks=tuple(map(block_hash, blocks)))
 
 
-def block_hash(block: bytes) -> str:
+def block_hash(block: bytes | bytearray | memoryview) -> str:
     """Return the name under which a block is listed and requested."""
     return hashlib.sha256(block).hexdigest()
 
@@ -76,11 +77,11 @@ def read_block(path: Path, index: int, num_bytes: int) -> bytes:
 def link_or_copy(source: Path, target: Path) -> None:
     """Give a file a second name, or copy it where the file system does not allow that."""
     target.parent.mkdir(parents=True, exist_ok=True)
-    target.unlink(missing_ok=True)
-    try:
-        os.link(source.resolve(), target)
-    except OSError:
-        shutil.copyfile(source, target)
+    with atomic_write(target) as partial:
+        try:
+            os.link(source.resolve(), partial)
+        except OSError:
+            shutil.copyfile(source, partial)
 
 
 class BlockServer:

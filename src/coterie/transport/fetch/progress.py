@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import sys
 import time
 from pathlib import Path
 
@@ -45,4 +46,4 @@ class TransferProgress:
 
 
 def _print(line: str) -> None:
-    print(f"{printable(line)}\n", end="", flush=True)  # One write keeps other threads' lines out.
+    sys.stderr.write(f"{printable(line)}\n")  # Unlike print, it keeps other threads' lines out.

@@ -1,0 +1,151 @@
+"""Copies a run, its data and its pretrained models into a folder from which it can be resumed."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.agents.files.models import ModelReceiver
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.user_code import read_sources, write_sources
+from coterie.data.model_files import SENDABLE_FILES, names_own_code
+from coterie.data.received_models import write_origin
+from coterie.errors import JobError
+from coterie.runs.backup_folder import CODE_FILES, DATA, INPUTS, MODELS, RUN_FILES, BackupFolder
+from coterie.runs.backup_job import data_paths, portable_job
+from coterie.transport.fetch import messages
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.files import block_hash, link_or_copy
+from coterie.transport.fetch.messages import BackupListing, BackupReport
+
+DISK_REMEDY = "Free some space, or join with --runs on another disk."
+
+
+@dataclass(frozen=True)
+class AcceptedJob:
+    """A job that has passed this machine's checks of code. No other job is ever stored."""
+
+    job: Job
+    shipped_code: Mapping[str, str]  # empty unless this machine accepts code
+
+
+class BackupCopy:
+    """Keeps one folder up to date."""
+
+    def __init__(
+        self,
+        client: FetchClient,
+        models: ModelReceiver,
+        accepted: AcceptedJob,
+        folder: BackupFolder,
+    ) -> None:
+        self._client, self._models, self.folder = client, models, folder
+        self._job, self._code = accepted.job, accepted.shipped_code
+        self._request_block = functools.partial(client.request, messages.BACKUP_BLOCKS)
+        self._kept_models: set[tuple[Path, Path]] = set()
+
+    def update(self) -> BackupReport | None:
+        """Copy the run's newest checkpoint, or return None if it has none to offer."""
+        (job, missing), folder = self.inputs, self.folder
+        for request, source in self._models.received().items():
+            self._keep_model(request.name, request.revision, source)
+        listing = self._listing(messages.RUN_LISTING)
+        if not listing.version:
+            return None
+        _refuse([name for name in listing.files if not RUN_FILES.fullmatch(name)])
+        Download(
+            *(self._request_block, folder.incoming, "the backup", DISK_REMEDY),
+            similar_files=folder.previous_files,
+            shows_progress=False,
+        ).run(listing.files)
+        step, command = folder.commit(job, list(listing.files)), folder.resume_command
+        return BackupReport(version=listing.version, step=step, command=command, missing=missing)
+
+    @functools.cached_property
+    def inputs(self) -> tuple[Job, str]:
+        """Copy what does not change during a run. Return the new job, and what it still lacks."""
+        job, inputs = self._job, self.folder.inputs
+        inputs.mkdir(exist_ok=True)
+        if self._code:
+            write_sources(self._code, inputs)
+        model, data = self._copy_base_model(), self._copy_data()
+        needs_own_files = read_sources(job) or None in model.values() or not data
+        root = Path(job.root) if needs_own_files and not self._code else inputs
+        paths = {
+            key: (path.relative_to(root) if path.is_relative_to(root) else path).as_posix()
+            for key, path in (model | data).items()
+            if path
+        }
+        moved = portable_job(job, INPUTS if root == inputs else str(root), paths)
+        return moved, _describe_missing(moved, root, has_model=None not in model.values())
+
+    def _copy_base_model(self) -> dict[str, Path | None]:
+        task = self._job.task
+        if isinstance(task, LanguageModelSpec):
+            key, name, revision, runs_code = (
+                "model",
+                task.model,
+                task.revision,
+                task.trust_remote_code,
+            )
+        elif isinstance(task, ImagesSpec) and task.pretrained:
+            key, name, revision, runs_code = "pretrained", task.pretrained, None, False
+        else:
+            return {}
+        if os.path.isdir(own := Path(self._job.root, os.path.expanduser(name))):
+            return {key: own}
+        source = self._models.find(name, revision, with_weights=True)
+        if source is None or (runs_code and names_own_code(source)):
+            return {key: None}
+        return {key: self._keep_model(name, revision, source)}
+
+    def _keep_model(self, name: str, revision: str | None, source: Path) -> Path:
+        """Link a model into the backup, so that clearing a cache does not remove it."""
+        folder = self.folder.inputs / MODELS / block_hash(f"{name}@{revision}".encode())[:12]
+        if (source, folder) not in self._kept_models:
+            for path in source.rglob("*"):
+                if SENDABLE_FILES.fullmatch(file := path.relative_to(source).as_posix()):
+                    link_or_copy(path, folder / file)
+            write_origin(folder, name, revision)
+            self._kept_models.add((source, folder))
+        return folder
+
+    def _copy_data(self) -> dict[str, Path]:
+        if not (self._job.share_data and (keys := data_paths(self._job))):
+            return {}
+        files, folder = self._listing(messages.DATA_LISTING).files, self.folder.inputs / DATA
+        _refuse([n for n in files if CODE_FILES.fullmatch(n) or n.partition("/")[0] not in keys])
+        Download(self._request_block, folder, "the data for the backup", DISK_REMEDY).run(files)
+        for path in folder.rglob("*"):  # The owner may have removed images before a resume.
+            if path.is_file() and path.relative_to(folder).as_posix() not in files:
+                path.unlink()
+        copied = {name.partition("/")[0]: Path(folder, *name.split("/")[:2]) for name in files}
+        return {key: copied.get(key, folder / key) for key in keys}
+
+    def _listing(self, service: str) -> BackupListing:
+        return BackupListing.decode(self._client.request(service, b"").result())
+
+
+def _describe_missing(job: Job, root: Path, has_model: bool) -> str:
+    paths = [root / name for name in data_paths(job).values()]
+    if absent := [str(path) for path in paths if not path.exists()]:
+        return f"the data. Start the run with --share-data, or copy it to {', '.join(absent)}."
+    if not has_model:
+        return "the pretrained model. That machine will need the Hub or the model's folder."
+    if job.share_data and not paths:
+        return f"any data files that the job's code reads. Copy them to {root} yourself."
+    return ""
+
+
+def _refuse(names: list[str]) -> None:
+    if names:
+        raise JobError(
+            f"The run sent {names[0]!r:.80}, which does not belong in a backup. Install the same "
+            "version of Coterie on both machines."
+        )

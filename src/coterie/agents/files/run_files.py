@@ -1,0 +1,68 @@
+"""Connects a process to the models and the backup of its run."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from coterie.agents.files.backup_copy import AcceptedJob, BackupCopy
+from coterie.agents.files.backup_keeper import BackupKeeper
+from coterie.agents.files.from_pretrained import redirect_from_pretrained
+from coterie.agents.files.models import ModelReceiver
+from coterie.config.job import parse_job
+from coterie.data.received_models import BACKUP_MODELS_VARIABLE, models_from
+from coterie.runs.backup_folder import INPUTS, MODELS, BackupFolder
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.fetch.client import FetchClient
+
+
+class RunFiles(ExitStack):
+    """Receives files from a run on another machine until its `with` block ends.
+
+    Create it before torch is imported, so that the import and the transfer overlap.
+    """
+
+    def __init__(
+        self, endpoint: str, key: Path | JoinKey, name: str, root: Path, runs: Path
+    ) -> None:
+        super().__init__()
+        key = key if isinstance(key, JoinKey) else JoinKey.read(key)
+        self._client = self.enter_context(closing(FetchClient(endpoint, key, name)))
+        self._models, self._runs, self._is_keeping = ModelReceiver(self._client), runs, False
+        self.enter_context(models_from(self._models.find))
+        redirect_from_pretrained()
+        self._models.prefetch(root)
+
+    def keep_backup(self, job: Mapping[str, Any], shipped_code: Mapping[str, str]) -> None:
+        """Start copying the run if the job, which the agent has accepted, names this machine."""
+        if job.get("backup_on") != self._client.name or self._is_keeping:
+            return
+        accepted, self._is_keeping = AcceptedJob(parse_job(job), shipped_code), True
+        runs = self._runs.absolute()  # A script may change the working directory.
+
+        def open_copy(run_id: str) -> BackupCopy:
+            folder = BackupFolder(runs, f"{accepted.job.name}-backup-{run_id}")
+            return BackupCopy(self._client, self._models, accepted, folder)
+
+        keeper = BackupKeeper(self._client, open_copy)
+        self.push(lambda kind, error, traceback: keeper.close(waits=error is None))
+
+
+@contextmanager
+def using_backup_models(run_folder: Path) -> Iterator[None]:
+    """Let this process and its children load the models in the folder of a resumed backup."""
+    with ExitStack() as stack:
+        if (models := run_folder.absolute() / INPUTS / MODELS).is_dir():
+            os.environ[BACKUP_MODELS_VARIABLE] = str(models)
+            stack.callback(os.environ.pop, BACKUP_MODELS_VARIABLE)
+            redirect_from_pretrained()
+        yield
+
+
+def inherit_backup_models() -> None:
+    """Load models from the backup that the parent process has resumed, if it has."""
+    if BACKUP_MODELS_VARIABLE in os.environ:
+        redirect_from_pretrained()

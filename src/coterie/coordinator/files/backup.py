@@ -1,0 +1,185 @@
+"""Offers copies of the run to the machine that `backup_on` names, and logs what it has."""
+
+from __future__ import annotations
+
+import functools
+import math
+import os
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+from coterie.config.job import Job
+from coterie.errors import CheckpointError, CoterieError
+from coterie.runs import checkpoint, events
+from coterie.runs.backup_folder import CHECKPOINT, CODE_FILES, OUTGOING
+from coterie.runs.backup_job import data_paths
+from coterie.runs.event_text import format_duration
+from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.liveness import mark_alive
+from coterie.runs.manifest import META_FILE, read_meta
+from coterie.runs.requests import send_request
+from coterie.transport.fetch import messages
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import BlockServer, block_hash, link_or_copy
+from coterie.transport.fetch.messages import BackupListing, BackupReport, BackupStatus
+
+SILENCE_S = 30.0  # after which the backup machine counts as absent
+POLL_S = 0.1
+
+
+class BackupProvider:
+    """Responds in the broker's threads, and logs only in the thread that calls `tick`."""
+
+    def __init__(self, job: Job, run_folder: Path, log: events.Log) -> None:
+        self._job, self._folder, self._log, self._name = job, run_folder, log, str(job.backup_on)
+        self._blocks = BlockServer()
+        self._phase: Literal["training", "ending", "ended"] = "training"
+        self._logged_round = -math.inf
+        self._report = self._copy = BackupReport()  # the newest one, and the last logged copy
+        self._heard_s = self._copied_s = -math.inf
+        self._began_s: float | None = None
+        self._warning, self._has_requested_save = "", False
+
+    def serve(self, broker: FetchBroker) -> None:
+        """Start responding to the backup machine."""
+        handlers: dict[str, Callable[[bytes], bytes]] = {
+            messages.BACKUP_STATUS: lambda body: self._status(BackupReport.decode(body)).encode(),
+            messages.DATA_LISTING: lambda body: self._list_data().encode(),
+            messages.RUN_LISTING: lambda body: self._list_run().encode(),
+            messages.BACKUP_BLOCKS: lambda body: self._blocks.respond(self._name, body),
+        }
+        for service, handler in handlers.items():
+            broker.provide(service, functools.partial(self._respond, handler))
+
+    def tick(self, logged_round: float = math.inf, is_ending: bool = False) -> None:
+        """Log news while the run trains. The log has the samples up to `logged_round`."""
+        self._logged_round, now_s = logged_round, time.monotonic()
+        self._began_s = self._began_s or now_s
+        if is_ending and self._phase == "training":
+            self._phase = "ending"
+        self._log_copy()
+        if self._is_present:
+            problem = self._report.problem
+            self._warn(problem and f"{self._name} could not copy the run: {problem}")
+        elif now_s - self._began_s > SILENCE_S and self._phase == "training":
+            remedy = f"Join with --name {self._name} on the machine that should keep the copy."
+            self._warn(f"{self._name} is not connected. {remedy}")
+
+    def finish(self, is_aborted: Callable[[], bool] = bool) -> None:
+        """Wait while the backup machine copies the last checkpoint, and warn if it does not."""
+        self._logged_round, self._phase = math.inf, "ended"
+        version = self._version()
+        if version and self._is_present and self._report.version != version:
+            text = f"Waiting for {self._name} to copy the last checkpoint."
+            self._log(events.Backup(member=self._name, text=text))
+        while version and self._is_present and not is_aborted():
+            mark_alive()
+            time.sleep(POLL_S)
+        self._log_copy()
+        if version and self._copy.version != version:
+            remedy = self._report.problem or f"Copy {self._folder} yourself."
+            self._warn(f"{self._name} has not copied the last checkpoint. {remedy}")
+        shutil.rmtree(self._folder / OUTGOING, ignore_errors=True)
+
+    @property
+    def _is_present(self) -> bool:
+        return not self._report.is_leaving and time.monotonic() - self._heard_s < SILENCE_S
+
+    def _log_copy(self) -> None:
+        report, before = self._report, self._copy
+        if report.version in ("", before.version):
+            return
+        self._copy, self._copied_s = report, time.monotonic()
+        text = f"{self._name} has a copy of step {report.step:,}."
+        if report.command != before.command:
+            text += f" To resume there: {report.command}"
+        elif report.step == before.step:
+            return
+        self._log(events.Backup(member=self._name, step=report.step, text=text))
+        if report.missing and report.missing != before.missing:
+            self._log(events.RunWarning(text=f"The copy on {self._name} lacks {report.missing}"))
+
+    def _warn(self, text: str) -> None:
+        if text and text != self._warning:
+            state = "The run has no backup."
+            if self._copy.version:
+                age = format_duration(time.monotonic() - self._copied_s)
+                state = f"The backup is at step {self._copy.step:,}, and was made {age} ago."
+            self._log(events.RunWarning(text=f"{state} {text}"))
+        self._warning = text
+
+    def _respond(self, handler: Callable[[bytes], bytes], agent: str, body: bytes) -> bytes:
+        if agent != self._name:
+            raise FetchError(f"Only {self._name} may copy this run. Join with that --name.")
+        self._heard_s = time.monotonic()
+        try:
+            return handler(body)
+        except OSError as error:
+            raise FetchError(f"The run cannot read {error.filename}: {error.strerror}.") from error
+
+    def _status(self, report: BackupReport) -> BackupStatus:
+        self._report, phase = report, self._phase
+        if not (self._has_requested_save or checkpoint.run_checkpoints(self._folder)):
+            self._has_requested_save = True  # The first checkpoint may be ten minutes away.
+            with suppress(CoterieError):
+                send_request(self._folder, "save")
+        with (self._folder / EVENTS_FILE).open("rb") as log:
+            run_id = block_hash(log.readline())[:6]
+        return BackupStatus(version=self._version(), run_id=run_id, phase=phase)
+
+    def _run_files(self) -> dict[str, Path]:
+        """Return the best weights, and the newest checkpoint whose samples are all in the log."""
+        for folder in checkpoint.run_checkpoints(self._folder):
+            with suppress(CheckpointError):
+                meta: Any
+                _, meta, names = read_meta(folder)
+                if meta["round"] <= self._logged_round:
+                    files = {f"{CHECKPOINT}/{name}": folder / name for name in (*names, META_FILE)}
+                    return files | {p.name: p for p in self._folder.glob("best*.safetensors")}
+        return {}
+
+    def _version(self, files: dict[str, Path] | None = None) -> str:
+        with suppress(OSError):  # A newer checkpoint has just replaced this one.
+            paths = sorted((files or self._run_files()).values())
+            stamps = [(path, path.stat().st_mtime_ns) for path in paths]
+            return block_hash(repr(stamps).encode())[:16] if stamps else ""
+        return ""
+
+    def _list_run(self) -> BackupListing:
+        """List links to the files, because the run may delete them during the transfer."""
+        files, outgoing = self._run_files(), self._folder / OUTGOING
+        version = self._version(files)
+        shutil.rmtree(outgoing, ignore_errors=True)
+        try:
+            for name, path in files.items():
+                link_or_copy(path, outgoing / name)
+        except FileNotFoundError:
+            return BackupListing(files={})
+        paths = {name: outgoing / name for name in files} | {
+            EVENTS_FILE: self._folder / EVENTS_FILE
+        }
+        self._blocks = BlockServer()
+        return BackupListing(files=self._blocks.add(paths), version=version)
+
+    def _list_data(self) -> BackupListing:
+        files: dict[str, Path] = {}
+        for key, name in data_paths(self._job).items() if self._job.share_data else ():
+            path = Path(self._job.root, name)
+            inner = _files_below(path) if path.is_dir() else {path.name: path}
+            files |= {f"{key}/{relative}": file for relative, file in inner.items()}
+        return BackupListing(files=self._blocks.add(files))
+
+
+def _files_below(folder: Path) -> dict[str, Path]:
+    """Return the files of a data folder without hidden files and code, below the name `files`."""
+    paths = []
+    for parent, folders, names in os.walk(folder, followlinks=True):
+        folders[:] = [name for name in folders if not name.startswith(".")]
+        paths += [Path(parent, name) for name in names if not name.startswith(".")]
+    wanted = (path for path in paths if path.is_file() and not CODE_FILES.fullmatch(path.name))
+    return {f"files/{path.relative_to(folder).as_posix()}": path for path in wanted}

@@ -1,0 +1,45 @@
+"""Adapts a job to the machine that keeps a copy of its run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job, parse_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
+
+# They describe the first machine, or would send data to places that its owner chose.
+MACHINE_KEYS = {
+    "agents",
+    "listen",
+    "keys_folder",
+    "engine",
+    "backup_on",
+    "drill",
+    "baselines",
+    "track",
+}
+
+
+def data_paths(job: Job) -> dict[str, str]:
+    """Return the data files and folders of a built-in task by their keys."""
+    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec):
+        return {}
+    values = job.task.model_dump(include={"train", "validation", "test"})
+    return {key: value for key, value in values.items() if isinstance(value, str)}
+
+
+def portable_job(job: Job, root: str, task_paths: Mapping[str, str]) -> Job:
+    """Return the job that continues on one machine, with new paths for some keys of its task."""
+    values: dict[str, Any] = job.model_dump(by_alias=True, mode="json", exclude=MACHINE_KEYS)
+    if task_paths:
+        values["task"] |= task_paths
+    # These keys describe how the work is divided, so they need as many agents as before.
+    is_placed = isinstance(getattr(job.task, "place", None), Mapping)
+    is_divided = is_placed or "pipeline" in job.strategy.lower()
+    agents = (
+        getattr(job.task, "stages", None) or (is_divided and job.agents.num_requested) or "auto"
+    )
+    return parse_job({**values, "root": root, "agents": agents}, "The job of the backup")
