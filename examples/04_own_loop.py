@@ -24,7 +24,7 @@ def accuracy(model: nn.Module, device: str) -> float:
     with torch.no_grad():
         correct = model(images.to(device)).argmax(dim=1) == labels.to(device)
     model.train()
-    return correct.double().mean().item()
+    return correct.float().mean().item()
 
 
 def main(num_epochs: int) -> None:

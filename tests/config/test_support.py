@@ -44,6 +44,7 @@ FEATURES = {
     "precision": {"task": LanguageModelSpec(model="base", train="chats.jsonl")},
     "exact": {"exact": True},
     "share_data": {"share_data": True},
+    "backup_on": {"backup_on": "laptop"},
     "ranks": {"ranks": 2},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},

@@ -18,6 +18,7 @@ from typer.core import TyperGroup
 
 from coterie import __version__
 from coterie.cli import (
+    cache,
     chat,
     containers,
     dashboard,
@@ -36,7 +37,7 @@ from coterie.cli import (
     train,
 )
 from coterie.cli.process_exit import exit_process
-from coterie.machine.torch_import import request_huge_pages
+from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
@@ -53,7 +54,7 @@ COMMANDS_BY_SECTION = {
         "audit",
         "graph",
     ),
-    "Train on several machines": ("up", "join", "pairings", "federate", "doctor"),
+    "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }
@@ -85,6 +86,7 @@ def main() -> None:
             stream.reconfigure(errors="replace", line_buffering=True)
     _let_threads_sleep_if_busy()
     request_huge_pages()
+    allow_cpu_fallback()
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:
@@ -137,6 +139,7 @@ app.command(
     cls=train.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=train.UP_SETTINGS
 )(train.up)
 app.add_typer(runs.app, name="runs", rich_help_panel=SECTIONS["runs"])
+app.add_typer(cache.app, name="cache", rich_help_panel=SECTIONS["cache"])
 app.add_typer(deploy.app, name="deploy", rich_help_panel=SECTIONS["deploy"])
 for internal_command in (join.stand_by, serve.replica, serve.stage):
     app.command(hidden=True)(internal_command)

@@ -39,10 +39,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
-from coterie.machine.addresses import (
-    LOOPBACK_HOSTS,
-    host_of,
-)
+from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback

@@ -22,6 +22,8 @@ def with_overrides(
     {'agents': {'local': 2, 'remote': 1}}
     >>> with_overrides({"agents": 3}, ["agents.speeds=[4, 2, 1]"])
     {'agents': {'local': 3, 'speeds': [4, 2, 1]}}
+    >>> with_overrides({}, ["listen=[::]:7000"])
+    {'listen': '[::]:7000'}
     """
     for override in overrides:
         data = _with_override(data, override, option)
@@ -36,6 +38,8 @@ def _with_override(data: dict[str, Any], override: str, option: str) -> dict[str
             f"{option}: {override!r} does not have the form KEY=VALUE. Write, for example, "
             "until.epochs=5."
         )
+    if keys == ["listen"] and value.startswith(("[", "*")):  # YAML would see a list or an alias.
+        return {**data, "listen": value}
     changed = section = dict(data)
     for num, key in enumerate(keys[:-1], start=1):
         inner = _in_long_form(key, keys[num], section.get(key))

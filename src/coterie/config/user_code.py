@@ -10,7 +10,7 @@ import ast
 import hashlib
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path, PurePosixPath
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
 from coterie.config.job import Job
@@ -171,7 +171,14 @@ def _digest(text: str) -> str:
 def _checked_path(name: str) -> PurePosixPath:
     """Return the relative path of a Python file, or raise JobError for any other name."""
     path = PurePosixPath(name)
-    if path.is_absolute() or ".." in path.parts or path.suffix != ".py" or "\\" in name:
+    has_drive = any(PureWindowsPath(part).drive for part in path.parts)
+    if (
+        path.is_absolute()
+        or has_drive
+        or ".." in path.parts
+        or path.suffix != ".py"
+        or "\\" in name
+    ):
         raise JobError(
             f"The run names the file {name!r:.80}, which is not a Python file inside its folder. "
             "Do not join this run."

@@ -75,8 +75,9 @@ def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Pa
     """Complete a model in the Hub cache if the Hub can be reached, and return its folder."""
     patterns = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
     try:
-        from huggingface_hub import snapshot_download
+        from huggingface_hub import snapshot_download, utils
 
+        utils.disable_progress_bars()  # The output of a coordinator is shown as an error.
         other_formats = [f"*/*.{suffix}" for suffix in ("safetensors", "json", "txt", "model")]
         return Path(
             snapshot_download(

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from coterie.agents.files.from_pretrained import using_backup_models
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, parse_job
 from coterie.config.language_model import LanguageModelSpec
@@ -31,6 +32,7 @@ from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs import checkpoint
+from coterie.runs.backup_job import portable_job
 from coterie.runs.event_text import EventCallback
 from coterie.runs.manifest import read_meta
 from coterie.runs.recorder import RunEnd, RunRecorder
@@ -38,6 +40,7 @@ from coterie.runs.run_folder import ResumePoint, RunRefused, find_resume_point, 
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.parser import parse
 from coterie.tracebacks import is_of_user_code, traceback_of
+from coterie.transport.control.admission import to_agent_name
 
 if TYPE_CHECKING:
     from coterie.launch.single_device import SingleDeviceRun
@@ -59,6 +62,7 @@ def launch(
     if job.federation is not None:
         raise JobError(unsupported("federation/train"))
     job = _resolve_auto_values(job)
+    _check_backup(job)
     check_named_code(job)
     check_installed(job)
     resume_point = find_resume_point(job, resume)
@@ -69,6 +73,7 @@ def launch(
     has_shards = is_split(job, checkpoint_folder)
     with (
         open_run_folder(job, runs, resume) as run_folder,
+        using_backup_models(run_folder),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         if not (has_shards or is_in_process(job)):
@@ -78,6 +83,23 @@ def launch(
         train = _run_split if has_shards else train
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def _check_backup(job: Job) -> None:
+    """Refuse a backup that no other machine could keep or resume."""
+    if job.backup_on is None:
+        return
+    if job.backup_on in local_agent_names(job) or to_agent_name(job.backup_on) != job.backup_on:
+        raise JobError(
+            f"`backup_on` is {job.backup_on!r}, but no other machine can join with that name. Use "
+            "the other machine's host name, or the --name with which it joins."
+        )
+    if is_in_process(job):
+        raise JobError(
+            f"{job.backup_on} cannot keep a backup, because no other machine can join this run. "
+            "Add --invite, or remove `backup_on`."
+        )
+    portable_job(job, job.root, {})
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from coterie.config.job import Job
+from coterie.coordinator.files.backup import BackupProvider
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.errors import CoterieError, JobError
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
@@ -47,6 +48,7 @@ class _Supervisor:
     def __init__(self, job: Job, run: RunRecorder, loop: SplitLoop) -> None:
         self._job, self._run, self._loop = job, run, loop
         self._pool: AgentPool | None = None
+        self._backup = BackupProvider(job, run.folder, run.log) if job.backup_on else None
         self.is_aborted = False
 
     async def run(self) -> RunEnd:
@@ -56,6 +58,8 @@ class _Supervisor:
             run.poll_requests()
             run.log_written()
             trim_logs(run.folder)
+            if self._backup and self._loop.has_begun:
+                self._backup.tick()
             if run.is_interrupted and not self._loop.can_save:
                 break
             await asyncio.wait([training], timeout=REQUEST_INTERVAL_S)
@@ -96,6 +100,8 @@ class _Supervisor:
             ships_code=job.agents.ship,
             keys=load_or_make_keys(self._run.folder, True, job.given_keys),
             on_listen=lambda endpoint, key: self._loop.log_start(endpoint),
+            offer={"trains": True},
+            backup=self._backup,
         )
         async with open_pool(settings, self._on_change) as pool:
             self._pool = pool
@@ -103,6 +109,10 @@ class _Supervisor:
                 self._on_change(name, "joined", "")
             await self._wait_for_agents(pool)
             await self._loop.train(pool)
+            if self._backup:
+                self._run.log_written(wait=True)
+                self._backup.tick()
+                self._backup.finish(lambda: self.is_aborted)
         return self._loop.finish()
 
     async def _wait_for_agents(self, pool: AgentPool) -> None:

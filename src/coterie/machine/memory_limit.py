@@ -73,7 +73,10 @@ def share_bytes(limit: int | None, free_bytes: int, num_sharing: int) -> int:
 def peak_resident_bytes() -> int:
     """Return the peak resident memory of this process, or the current one if that is unknown."""
     found = re.search(r"^VmHWM:\s*(\d+) kB", read_text(ROOT / "proc/self/status"), re.M)
-    return int(found[1]) * 1024 if found else psutil.Process().memory_info().rss
+    if found:
+        return int(found[1]) * 1024
+    memory = psutil.Process().memory_info()
+    return int(getattr(memory, "peak_wset", memory.rss))  # Windows records a peak.
 
 
 def release_freed_memory() -> None:

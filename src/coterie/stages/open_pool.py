@@ -15,7 +15,10 @@ from typing import Any
 import psutil
 
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
+from coterie.coordinator.files.backup import BackupProvider
+from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.throttle import Throttle, core_quotas, make_throttles
 from coterie.runs.process_logs import LOG_SUFFIX
@@ -50,6 +53,7 @@ class PoolSettings:
     ships_code: bool = False
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
     on_listen: Callable[[str, JoinKey], object] = lambda endpoint, key: None
+    backup: BackupProvider | None = None
 
     def full_offer(self, address: str) -> dict[str, Any]:
         """Return what agents are told when they start or join."""
@@ -148,8 +152,19 @@ def _admit(settings: PoolSettings, server: CallServer, pool: AgentPool) -> Repli
         return name in settings.local_names or name in pool.agents
 
     admission = ReplicaAdmission(settings.listen, settings.keys, welcome, server.address, is_taken)
+    ModelProvider(admission.broker, _model_offer(settings))
+    if settings.backup is not None:
+        settings.backup.serve(admission.broker)
     settings.on_listen(admission.endpoint, settings.keys.join_key)
     return admission
+
+
+def _model_offer(settings: PoolSettings) -> ModelOffer:
+    """Agents get only their own layers of a language model, but a backup needs all of it."""
+    job = settings.job
+    if job is None or (isinstance(job.task, LanguageModelSpec) and settings.backup is None):
+        return ModelOffer()
+    return replace(ModelOffer.of(job), needed=())
 
 
 async def _wait_for(names: Sequence[str], pool: AgentPool, running: asyncio.Future[Any]) -> None:

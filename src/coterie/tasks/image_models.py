@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ from torch import nn
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
 from coterie.data.pretrained import pretrained_errors
+from coterie.data.received_models import received_model
 from coterie.errors import JobError
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.references import instantiate, resolve
@@ -33,7 +35,10 @@ def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -
         return built("model", given if isinstance(given, nn.Module) else create)
     if spec.pretrained is None:
         return small_network(spec.shape, len(spec.classes))
-    return pretrained_classifier(locate_model(spec.pretrained, root), spec.classes, is_pretrained)
+    is_own = os.path.isdir(Path(root, spec.pretrained))
+    sent = None if is_own else received_model(spec.pretrained, with_weights=is_pretrained)
+    source = str(sent or locate_model(spec.pretrained, root))
+    return pretrained_classifier(source, spec.classes, is_pretrained)
 
 
 def small_network(shape: Sequence[int], num_classes: int) -> nn.Sequential:

@@ -28,7 +28,7 @@ STRATEGIES = {
 
 @pytest.fixture(autouse=True)
 def _gpu() -> Iterator[None]:
-    with stand_in_gpu():
+    with stand_in_gpu("mps"):  # It is the most limited kind.
         yield
 
 
@@ -45,7 +45,7 @@ def pair(env: Any, gpus: str, *ids: str, model: Callable[[], nn.Module] = linear
 
     def setup(name: str) -> LearnerSetup:
         task = Supervised("t", model, env.samples, env.samples)
-        return LearnerSetup(task, torch.optim.Adam, device="cuda" if name in gpus else "cpu")
+        return LearnerSetup(task, torch.optim.Adam, device="mps" if name in gpus else "cpu")
 
     group = env.group("a", "b", setup=setup)
     group.send(env.membership(1, "a", "b", devices=ids))

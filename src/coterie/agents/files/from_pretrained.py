@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from coterie.agents.adapters.import_hooks import after_import
-from coterie.data.received_models import received_model
+from coterie.data.received_models import BACKUP_MODELS_VARIABLE, received_model
+from coterie.runs.backup_folder import INPUTS, MODELS
 
 # The modules of transformers that define `from_pretrained`. If one of them is renamed, its classes
 # simply keep using the Hub.
@@ -31,6 +33,23 @@ def redirect_from_pretrained() -> None:
     """Wrap the loaders of transformers once they are imported."""
     for module in (*WITH_WEIGHTS, *WITHOUT_WEIGHTS):
         after_import(f"transformers.{module}", functools.partial(_wrap_all, module in WITH_WEIGHTS))
+
+
+@contextmanager
+def using_backup_models(run_folder: Path) -> Iterator[None]:
+    """Let this process and its children load the models in the folder of a resumed backup."""
+    with ExitStack() as stack:
+        if (models := run_folder.absolute() / INPUTS / MODELS).is_dir():
+            os.environ[BACKUP_MODELS_VARIABLE] = str(models)
+            stack.callback(os.environ.pop, BACKUP_MODELS_VARIABLE)
+            redirect_from_pretrained()
+        yield
+
+
+def inherit_backup_models() -> None:
+    """Load models from the backup that the parent process has resumed, if it has."""
+    if BACKUP_MODELS_VARIABLE in os.environ:
+        redirect_from_pretrained()
 
 
 def _wrap_all(with_weights: bool, module: ModuleType) -> None:

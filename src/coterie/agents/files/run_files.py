@@ -1,10 +1,9 @@
-"""Connects a process to the models and the backup of its run."""
+"""Connects a joined agent to the models and the backup of its run."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +12,8 @@ from coterie.agents.files.backup_keeper import BackupKeeper
 from coterie.agents.files.from_pretrained import redirect_from_pretrained
 from coterie.agents.files.models import ModelReceiver
 from coterie.config.job import parse_job
-from coterie.data.received_models import BACKUP_MODELS_VARIABLE, models_from
-from coterie.runs.backup_folder import INPUTS, MODELS, BackupFolder
+from coterie.data.received_models import models_from
+from coterie.runs.backup_folder import BackupFolder
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.fetch.client import FetchClient
 
@@ -49,20 +48,3 @@ class RunFiles(ExitStack):
 
         keeper = BackupKeeper(self._client, open_copy)
         self.push(lambda kind, error, traceback: keeper.close(waits=error is None))
-
-
-@contextmanager
-def using_backup_models(run_folder: Path) -> Iterator[None]:
-    """Let this process and its children load the models in the folder of a resumed backup."""
-    with ExitStack() as stack:
-        if (models := run_folder.absolute() / INPUTS / MODELS).is_dir():
-            os.environ[BACKUP_MODELS_VARIABLE] = str(models)
-            stack.callback(os.environ.pop, BACKUP_MODELS_VARIABLE)
-            redirect_from_pretrained()
-        yield
-
-
-def inherit_backup_models() -> None:
-    """Load models from the backup that the parent process has resumed, if it has."""
-    if BACKUP_MODELS_VARIABLE in os.environ:
-        redirect_from_pretrained()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import os
 import shutil
 import time
 from collections.abc import Callable
@@ -13,9 +12,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from coterie.config.job import Job
+from coterie.data.images import list_images
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs import checkpoint, events
-from coterie.runs.backup_folder import CHECKPOINT, CODE_FILES, OUTGOING
+from coterie.runs.backup_folder import CHECKPOINT, OUTGOING
 from coterie.runs.backup_job import data_paths
 from coterie.runs.event_text import format_duration
 from coterie.runs.find_run import EVENTS_FILE
@@ -46,7 +46,9 @@ class BackupProvider:
         self._warning, self._has_requested_save = "", False
 
     def serve(self, broker: FetchBroker) -> None:
-        """Start responding to the backup machine."""
+        """Start responding to the backup machine, if the job names one."""
+        if self._job.backup_on is None:
+            return
         handlers: dict[str, Callable[[bytes], bytes]] = {
             messages.BACKUP_STATUS: lambda body: self._status(BackupReport.decode(body)).encode(),
             messages.DATA_LISTING: lambda body: self._list_data().encode(),
@@ -72,7 +74,7 @@ class BackupProvider:
 
     def finish(self, is_aborted: Callable[[], bool] = bool) -> None:
         """Wait while the backup machine copies the last checkpoint, and warn if it does not."""
-        self._logged_round, self._phase = math.inf, "ended"
+        self._phase = "ended"
         version = self._version()
         if version and self._is_present and self._report.version != version:
             text = f"Waiting for {self._name} to copy the last checkpoint."
@@ -170,16 +172,10 @@ class BackupProvider:
         files: dict[str, Path] = {}
         for key, name in data_paths(self._job).items() if self._job.share_data else ():
             path = Path(self._job.root, name)
-            inner = _files_below(path) if path.is_dir() else {path.name: path}
+            inner = _images_below(path) if path.is_dir() else {path.name: path}
             files |= {f"{key}/{relative}": file for relative, file in inner.items()}
         return BackupListing(files=self._blocks.add(files))
 
 
-def _files_below(folder: Path) -> dict[str, Path]:
-    """Return the files of a data folder without hidden files and code, below the name `files`."""
-    paths = []
-    for parent, folders, names in os.walk(folder, followlinks=True):
-        folders[:] = [name for name in folders if not name.startswith(".")]
-        paths += [Path(parent, name) for name in names if not name.startswith(".")]
-    wanted = (path for path in paths if path.is_file() and not CODE_FILES.fullmatch(path.name))
-    return {f"files/{path.relative_to(folder).as_posix()}": path for path in wanted}
+def _images_below(folder: Path) -> dict[str, Path]:
+    return {f"images/{p.relative_to(folder).as_posix()}": p for p in list_images(folder)[0]}

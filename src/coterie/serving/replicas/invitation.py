@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
+from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.serving.replicas.model_files import ModelFiles
-from coterie.serving.source import Source
+from coterie.serving.source import ADAPTER_FILE, Source
 from coterie.stages.admission import ReplicaAdmission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
 from coterie.transport.data.calls import CallLost, CallServer
+from coterie.transport.fetch.messages import ModelRequest
 
 if TYPE_CHECKING:
     from coterie.stages.open_pool import PoolSettings
@@ -73,6 +78,23 @@ class Invitation:
             job = job.model_copy(update={"task": task})
         return job
 
+    def _model_offer(self, model: str) -> ModelOffer:
+        """Offer a run's pretrained models, or a served folder and the base model of its adapter."""
+        source, job = self.source, self._job()
+        if job is not None:
+            offer = ModelOffer.of(job)
+            if isinstance(job.task, LanguageModelSpec):
+                return replace(offer, root=Path(source.find_root((), [job.task.model])))
+            # The run's own weights replace the pretrained ones.
+            needed = [each.model_copy(update={"with_weights": False}) for each in offer.needed]
+            return replace(offer, needed=needed)
+        needed, folder = [ModelRequest(name=model, revision=source.newest_version())], source.path
+        if source.is_adapter:
+            config = json.loads((folder / ADAPTER_FILE).read_bytes())
+            base = str(config.get("base_model_name_or_path"))
+            needed.append(ModelRequest(name=base, revision=config.get("revision")))
+        return ModelOffer(folder.resolve().parent, needed, folders={model: folder.resolve()})
+
     def open(
         self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
     ) -> ReplicaAdmission:
@@ -90,6 +112,7 @@ class Invitation:
         shipped = check_shippable(code) if self.ships_code else {}
         welcome = Welcome(job=offer, code_digests=digests(code), source_files=shipped)
         admission = ReplicaAdmission(self.listen, keys, welcome, address, is_taken)
+        ModelProvider(admission.broker, self._model_offer(model))
         self.on_open(admission.endpoint, keys.join_key)
         return admission
 
@@ -107,7 +130,7 @@ class WeightsSender:
     async def send(self, name: str) -> None:
         """Send the current weights to a replica."""
         try:
-            files = await asyncio.to_thread(ModelFiles.read, self.source, self.step)
+            files = await asyncio.to_thread(self._read)
             await self.server.call(name, files.frames())
         except CallLost:
             return
@@ -118,6 +141,11 @@ class WeightsSender:
         self._versions[name] = files.version
         if is_new:
             self.on_loaded(name)
+
+    def _read(self) -> ModelFiles:
+        if self.source.is_huggingface:  # The replica fetches it, and keeps it in its cache.
+            return ModelFiles(self.source.newest_version(), "", {})
+        return ModelFiles.read(self.source, self.step)
 
     def forget(self, name: str) -> None:
         """Stop sending weights to a replica that has left."""

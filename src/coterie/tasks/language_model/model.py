@@ -31,7 +31,7 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
     import transformers
 
     check_unchanged(spec, root)
-    name, revision = locate(spec, root)
+    name, revision = locate(spec, root, with_weights=True)
     with pretrained_errors(name), fork_random_state(), without_progress_bars():
         model, report = transformers.AutoModelForCausalLM.from_pretrained(
             name,

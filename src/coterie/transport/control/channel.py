@@ -218,6 +218,7 @@ class ControlClient:
                 beat = Heartbeat(computing_s=self._computing_s(), memory_bytes=self.memory_bytes())
                 _send_if_connected(dealer, encode(beat))
                 self._check_silence()
+                self.inbox.notify()  # On Windows, Ctrl-C does not interrupt a waiting thread.
         was_refused = bool(self.disconnect_reason) and not self._was_accepted
         dealer.close(linger=0 if was_refused else LINGER_MS)
 

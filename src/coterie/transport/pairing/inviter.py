@@ -15,14 +15,7 @@ from coterie.transport.control.admission import to_agent_name
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing import codes
 from coterie.transport.pairing.codes import Code, CodeBook
-from coterie.transport.pairing.exchange import (
-    Challenge,
-    Grant,
-    Opening,
-    Pairing,
-    Request,
-    Session,
-)
+from coterie.transport.pairing.exchange import Challenge, Grant, Opening, Pairing, Request, Session
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 
 
