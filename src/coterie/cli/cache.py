@@ -52,5 +52,7 @@ def clear(
         removed = [model for name, model in models.items() if not names or name in names]
         for model in removed:
             model.remove()
-        lines = [f"Deleted {printable(m.name)} ({format_size(m.num_bytes, 'MB')})." for m in removed]
+        lines = [
+            f"Deleted {printable(m.name)} ({format_size(m.num_bytes, 'MB')})." for m in removed
+        ]
         write_output({"removed": [m.name for m in removed]}, lines or ["The cache is empty."])

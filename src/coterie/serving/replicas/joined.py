@@ -74,16 +74,12 @@ def run_joined_replica(
 
 def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
     """Open a model from files that another machine sent. `options` go to `open_model`."""
-<<<<<<< HEAD
     if not files.files:
         if (received := received_model(name, files.version)) is None:
             raise JobError(f"The server did not send {name}. Save it in safetensors format.")
         return replace(open_model(str(received), **options), name=name, version=files.version)
-    with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
-=======
     # Windows cannot delete weights that the model has mapped into memory.
     with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
->>>>>>> all
         # Code is imported from next to `runs`, so that must be a private folder.
         run = Path(folder, "runs", "sent")
         run.mkdir(parents=True)
