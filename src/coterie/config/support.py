@@ -318,6 +318,7 @@ _FEDERATIONS = _group(
         "Samples never leave the machine that has them.",
         applies=lambda job: job.share_data,
     ),
+    _setting("backup_on", "Guests are not trusted with a copy of the run."),
     _setting("exact", "Guests take local steps, which differ from training on one machine."),
     Restriction(
         "strategy",
@@ -683,6 +684,7 @@ _CLUSTERS = _group(
         _setting(key, "It concerns agents that are started on this machine.")
         for key in ("agents.speeds", "agents.spares", "drill")
     ),
+    _setting("backup_on", "Ray's agents keep no files.", "Keep the runs on shared storage."),
 ) + _group(
     "deploy",
     "Jobs on Kubernetes or Slurm",

@@ -6,6 +6,7 @@ command. Loads no torch.
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import signal
@@ -23,6 +24,8 @@ from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, load_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.coordinator.coordinator import Coordinator
+from coterie.coordinator.files.backup import BackupProvider
+from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
@@ -87,10 +90,7 @@ class CoordinatorProcess:
         self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
         self.coordinator.run.is_auto_resumed = after_model_loss
         self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
-        sources = code.read_sources(self.job)
-        self.coordinator.run.source_files = (
-            code.check_shippable(sources) if self.job.agents.ship else sources
-        )
+        self.coordinator.run.source_files = _read_code(self.job)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
         self._data_source = DataSourceProcess(run_folder)
@@ -100,6 +100,7 @@ class CoordinatorProcess:
         self._kill_at_s: float | None = None
         self._next_heartbeat_s = self._last_chunk_s = 0.0
         self._resume = resume
+        self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
         self.skipped_warning = ""  # why a newer checkpoint was skipped
 
     def serve(self) -> int:
@@ -111,6 +112,7 @@ class CoordinatorProcess:
                 else:
                     self._start_run()
                 self._data_source.offer(self.job, self._broker)
+                self._offer_files()
                 self.coordinator.start(time.monotonic())
                 while not self.coordinator.run.is_done:
                     self._control_server.wait(TICK_S, wakeup_socket)
@@ -122,7 +124,29 @@ class CoordinatorProcess:
                     self._inject_drill_fault()
                     self._send_heartbeats()
                     self._flush()
+                    self._update_backup()
+                self._finish_backup()
             return self._finish()
+
+    def _offer_files(self) -> None:
+        models = ModelProvider(self._broker, ModelOffer.of(self.job))
+        if self.job.agents.remote and self.job.agents.local:  # This machine needs them anyway.
+            models.prepare()
+        self._backup.serve(self._broker)
+
+    def _update_backup(self) -> None:
+        coordinator = self.coordinator
+        if self.job.backup_on and coordinator.run.has_begun:
+            logged_round = math.inf  # Separate tasks log no samples.
+            if isinstance(coordinator, Coordinator):
+                logged_round = coordinator.run.progress.ledger.last_logged_round
+            self._backup.tick(logged_round, coordinator.run.is_ending)
+
+    def _finish_backup(self) -> None:
+        run = self.coordinator.run
+        if self.job.backup_on and run.has_begun and not run.is_model_lost:
+            self._recorder.log_written(wait=True)
+            self._backup.finish()
 
     def _start_run(self) -> None:
         run, endpoint = self.coordinator.run, self._control_server.endpoint
@@ -293,6 +317,11 @@ class CoordinatorProcess:
         counts = audit(chain(stored, self._recorder.unwritten_events()))
         results = summary(self.coordinator.run)
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
+
+
+def _read_code(job: Job) -> dict[str, str]:
+    sources = code.read_sources(job)
+    return code.check_shippable(sources) if job.agents.ship else sources
 
 
 def _open_control_server(

@@ -28,6 +28,7 @@ STYLES = {
 }
 SHOWN_LABELS = {
     *("new plan", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
+    "backup",
     *STYLES,
 }
 # These stay below a summary.
