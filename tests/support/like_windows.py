@@ -17,7 +17,7 @@ for name in "fcntl grp pty pwd resource termios tty".split():
 LACKING = {
     os: "PRIO_PROCESS chown fchmod fork forkpty getegid geteuid getgid getpgid getpriority getuid "
     "killpg nice register_at_fork sched_getaffinity sched_setaffinity setpriority setsid "
-    "uname wait3 wait4 pread preadv pwrite getloadavg statvfs fdatasync",
+    "uname wait3 wait4 pread preadv pwrite getloadavg fdatasync",
     signal: "SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGSTOP SIGUSR1 SIGUSR2 pthread_sigmask "
     "setitimer sigwait sigtimedwait",
     socket: "AF_UNIX MSG_DONTWAIT MSG_NOSIGNAL MSG_MORE TCP_NOTSENT_LOWAT TCP_USER_TIMEOUT",
