@@ -30,6 +30,7 @@ from coterie.tasks.language_model.task import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
 from tests.libraries.tiny_models import IGNORED, NUM_TOKENS, SGD, SIZES, transformers
+from tests.support.shared_data import assert_same_training
 
 peft = pytest.importorskip("peft", reason="make test-libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")
@@ -274,3 +275,11 @@ def test_agents_detect_other_examples(root: Path) -> None:
         return ModelLearner(LearnerSetup(tuning, SGD)).ready().order_digest
 
     assert digest() == digest() != digest(max_length=6)
+
+
+def test_an_agent_without_the_file_trains_alike(root: Path) -> None:
+    keys = {"optimizer": "torch.optim:AdamW", "batch": 8, "until": {"steps": 1}}
+    job = Job(name="t", task=spec(model=str(root / "base")), root=str(root), **keys)
+    assert assert_same_training(job, root / "pi") == []
+    (root / "pi/chats.jsonl").write_text((root / "chats.jsonl").read_text().replace("w7", "w8"))
+    assert "chats.jsonl on pi differs" in assert_same_training(job, root / "pi")[0]

@@ -1,0 +1,110 @@
+"""An agent prefetches its leases, can stop waiting for them, and reports their cost."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from contextlib import chdir
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.agents.group.recovery import Stopped
+from coterie.agents.runtime import effects
+from coterie.agents.shared_data import data_access
+from coterie.engines.processes.data_source import DataSourceProcess
+from coterie.errors import Aborted, JobError
+from coterie.tasks.kinds import load_task_data
+from coterie.tasks.sharing.cache import ENTRY_BYTES
+from coterie.tasks.sharing.codec import decode
+from coterie.tasks.sharing.loading import loading_with
+from coterie.tasks.sharing.source import SampleSource
+from coterie.transport.control import messages
+from coterie.transport.control.channel import Inbox
+from tests.support.coordinator_harness import CoordinatorHarness
+from tests.support.fetch_channel import FetchChannel
+from tests.support.shared_data import build, moved
+from tests.tasks.test_sharing import job_of, task_of
+
+
+@pytest.fixture
+def agent(tmp_path):
+    job, source = job_of(tmp_path, task_of("tensors")), SampleSource()
+    with chdir(tmp_path), loading_with(source.load):
+        load_task_data(job)
+    agent = SimpleNamespace(inbox=Inbox(), is_connected=True, computing_since_s=None)
+    agent.requests, agent.gate = queue.Queue(), threading.Lock()
+
+    def respond(name, body):
+        agent.requests.put(list(decode(body).get("indices", ())))
+        with agent.gate:
+            return source.respond(body)
+
+    def execute(effect):
+        return 0.0 if isinstance(effect, effects.Now) else effect.message
+
+    with FetchChannel() as channel:
+        channel.broker.provide("samples", respond)
+        access = data_access(
+            {"share_data": True}, "pi", agent, lambda: channel.client("pi"), execute
+        )
+        with access as agent.execute:
+            agent.learner = build(moved(job, tmp_path / "pi"))
+            agent.execute(effects.PrefetchLeases(agent.learner))
+            agent.requests = queue.Queue()
+            yield agent
+
+
+def test_only_leased_samples_are_prefetched_and_only_into_half_of_the_cache(agent):
+    data, order = agent.learner.task.train, agent.learner.sample_order
+    data.cache.limit_bytes = 16 * (data.store.sample_bytes + ENTRY_BYTES)
+    fields = {"term": 1, "first_round": 1, "data_epoch": 0, "every": 1, "strategy": ""}
+    agent.inbox.put(messages.Block(spans=((24, 48),), shares={"a": 4, "pi": 4}, **fields))
+    first, second, third = (order.indices(0, [(n, n + 4)]) for n in (28, 36, 44))
+    assert agent.requests.get(timeout=60) == first + second
+    agent.learner.step(first)
+    assert agent.requests.get(timeout=60) == third
+    agent.learner.step(second)
+    agent.learner.step(third)
+    assert agent.requests.empty()
+
+
+def test_waits_end_on_urgent_messages(agent):
+    with agent.gate:
+        agent.inbox.put(messages.WhoAreYou())
+        with pytest.raises(Aborted):
+            agent.execute(effects.AwaitSamples([50]))
+        agent.inbox.put(messages.Stop(reason="interrupted", at_once=True))
+        with pytest.raises(Stopped):
+            agent.learner.step([50])
+
+
+def test_a_cold_cache_is_reported_as_the_cost_of_data_and_not_as_a_slow_step(agent):
+    send = effects.SendMessage(messages.StepProfile(timings=(), fixed_bytes=0, bytes_per_sample=0))
+    assert agent.execute(send).data_s > 0
+    before_s = agent.execute(effects.Now())
+    agent.learner.step(range(200))
+    assert agent.execute(effects.Now()) < before_s  # The underlying clock is constant.
+    assert agent.execute(send).data_s == 0
+
+
+def test_nothing_is_sent_without_the_owners_permission(tmp_path):
+    job, services = job_of(tmp_path, task_of("tensors")), {}
+    DataSourceProcess(tmp_path).offer(job, SimpleNamespace(provide=services.setdefault))
+    assert services == {}
+    access = data_access({}, "pi", None, pytest.fail, None)
+    with access, pytest.raises(JobError, match=r"x.npy.*--share-data"):
+        build(moved(job, tmp_path / "pi"))
+
+
+@pytest.mark.parametrize(("data_s", "share", "text"), [(5e-4, 16, "overlaps"), (3e-3, 8, "limits")])
+def test_the_planner_counts_and_explains_the_cost(data_s, share, text):
+    class Harness(CoordinatorHarness):
+        def send(self, name, message):
+            if name == "b" and hasattr(message, "data_s"):
+                message = message.model_copy(update={"data_s": data_s})
+            super().send(name, message)
+
+    decision = Harness(2).connect().run_to_end().events_of("decision")[-1]
+    assert decision["chosen"]["shares"]["b"] == share
+    assert any("b receives its data" in each and text in each for each in decision["reasons"])

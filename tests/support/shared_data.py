@@ -1,0 +1,66 @@
+"""Builds a job's learner on its own data, and on samples from a source in this process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import chdir, closing, contextmanager
+from pathlib import Path
+
+import torch
+
+from coterie.config.job import Job
+from coterie.tasks.kinds import load_task_data
+from coterie.tasks.passes import seeded_rng
+from coterie.tasks.sharing.cache import SampleCache
+from coterie.tasks.sharing.loading import loading_with
+from coterie.tasks.sharing.receiver import Receiver, is_remote
+from coterie.tasks.sharing.source import SampleSource
+from coterie.training.job_setup import setup_from_job
+from coterie.training.learner import ModelLearner
+
+
+def build(job: Job) -> ModelLearner:
+    with chdir(job.root), seeded_rng(job.seed):
+        return ModelLearner(setup_from_job(job, "cpu"))
+
+
+@contextmanager
+def receiving(job: Job, limit_bytes: int = 1 << 30) -> Iterator[list[str]]:
+    """Act as a remote agent within the block, and yield its warnings."""
+    source, warnings = SampleSource(), []
+    with chdir(job.root), loading_with(source.load):
+        load_task_data(job)
+
+    def send(body: bytes) -> bytes:
+        with seeded_rng(99):  # A real source has generators of its own.
+            return source.respond(body)
+
+    cache = SampleCache(send, limit_bytes)
+    with closing(cache), loading_with(Receiver("pi", cache, warnings.append).load):
+        yield warnings
+
+
+def moved(job: Job, folder: Path) -> Job:
+    folder.mkdir(exist_ok=True)
+    return job.model_copy(update={"root": str(folder)})
+
+
+def assert_same_training(job: Job, folder: Path, limit_bytes: int = 1 << 30) -> list[str]:
+    """Check that an agent in `folder` receives samples and trains as the owner does."""
+
+    def train(learner: ModelLearner) -> object:
+        learner.random_state.seed(0, "pi")
+        for epoch in range(2):
+            for start in (0, 8):
+                learner.step(learner.sample_order.indices(epoch, [(start, start + 8)]))
+        learner.random_state.release()
+        with seeded_rng(1):
+            return learner.score(), learner.ready()
+
+    expected = train(local := build(job))
+    with receiving(job, limit_bytes) as warnings:
+        remote = build(moved(job, folder))
+        assert is_remote(remote.task)
+        assert train(remote) == expected
+    torch.testing.assert_close(remote.weights(), local.weights(), rtol=0, atol=0)
+    return warnings

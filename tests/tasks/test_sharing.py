@@ -1,0 +1,207 @@
+"""An agent that receives its samples trains exactly like one that has the data."""
+
+from __future__ import annotations
+
+import random
+from collections import namedtuple
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from torch.utils.data import IterableDataset, TensorDataset, random_split
+
+import coterie
+from coterie.config.job import parse_job
+from coterie.errors import JobError, JoinError, UserCodeError
+from coterie.launch.table_job import table_job
+from coterie.tasks.columns import ColumnDataset
+from coterie.tasks.sharing.cache import SampleCache
+from coterie.tasks.sharing.codec import decode, encode
+from coterie.tasks.sharing.loading import LoadedData, loading_with
+from coterie.tasks.sharing.receiver import Receiver, is_remote
+from coterie.tasks.sharing.source import SampleSource
+from tests.support.shared_data import assert_same_training, build, moved, receiving
+
+LINEAR = {"call": "torch.nn:Linear", "with": {"in_features": 3, "out_features": 3}}
+
+
+class Computed:
+    classes = ("a", "b", "c")
+
+    def __init__(self, get, num=200):
+        self.get, self.num = get, num
+
+    def __len__(self):
+        return self.num
+
+    def __getitem__(self, index):
+        return self.get(index)
+
+
+class Augmented(TensorDataset):
+    def transform(self, x):
+        return x + torch.rand(3) * np.random.rand() + random.random()
+
+    def __getitem__(self, index):
+        return self.transform(self.tensors[0][index]), self.tensors[1][index]
+
+
+class Stream(IterableDataset):
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return iter(self.samples)
+
+
+def dataset(kind):
+    x = torch.from_numpy(np.load("x.npy"))
+    pairs = TensorDataset(x, y := torch.arange(len(x)) % 3)
+    return {
+        "tensors": lambda: pairs,
+        "arrays": lambda: list(zip(x.numpy(), y.numpy(), strict=True)),
+        "split": lambda: random_split(pairs, [0.5, 0.5])[0],
+        "augmented": lambda: Augmented(x, y),
+        "rarely": lambda: Computed(lambda i: (Augmented(x, y) if i > 150 else pairs)[i]),
+        "transformed": lambda: coterie.Transformed(pairs, lambda x: x + torch.rand(3)),
+        "stream": lambda: Stream(list(pairs)),
+        "columns": lambda: ColumnDataset.of([{"x": x.numpy(), "y": y.numpy()}]),
+        "table": lambda: coterie.Table(x, {"a": y, "b": y.where(y > 0, -100)}),
+    }[kind]()
+
+
+def task_of(kind):
+    data = {"call": f"{__name__}:dataset", "with": {"kind": kind}}
+    return {"model": LINEAR, "train": data, "test": data}
+
+
+def job_of(root: Path, task):
+    np.save(root / "x.npy", np.random.default_rng(0).random((200, 3), np.float32))
+    keys = {"optimizer": "torch.optim:Adam", "batch": 8, "until": {"epochs": 1}}
+    return parse_job({"name": "job", "task": task, "root": str(root), **keys})
+
+
+@pytest.mark.parametrize("limit_bytes", [1, 1 << 30])
+@pytest.mark.parametrize(
+    "kind",
+    ["tensors", "arrays", "split", "augmented", "rarely", "transformed", "stream", "columns"],
+)
+def test_datasets_give_the_same_results(tmp_path, kind, limit_bytes):
+    assert assert_same_training(job_of(tmp_path, task_of(kind)), tmp_path / "pi", limit_bytes) == []
+
+
+@pytest.mark.parametrize("kind", ["autoencoder", "prototypes"])
+def test_other_tasks_give_the_same_results(tmp_path, kind):
+    assert_same_training(job_of(tmp_path, {"kind": kind, **task_of("tensors")}), tmp_path / "pi")
+
+
+def test_several_tasks_give_the_same_results(tmp_path):
+    tasks = {"a": task_of("table"), "b": task_of("table"), "c": task_of("augmented")}
+    assert_same_training(job_of(tmp_path, {"trunk": LINEAR, "tasks": tasks}), tmp_path / "pi")
+
+
+def test_a_table_gives_the_same_results(tmp_path):
+    rows = "".join(f"{n * 7 % 31}.5,{'uv'[n % 2]},{'pqr'[n % 3]}\n" for n in range(60))
+    (tmp_path / "rows.csv").write_text(f"size,kind,label\n{rows}")
+    keys, _ = table_job(tmp_path / "rows.csv", tmp_path, "label", (), None)
+    assert_same_training(job_of(tmp_path, keys["task"]), tmp_path / "pi")
+
+
+def test_augmented_images_give_the_same_results(tmp_path):
+    for n, pixels in enumerate(np.random.default_rng(0).integers(0, 255, (30, 9, 9, 3), np.uint8)):
+        (folder := tmp_path / "photos" / "ab"[n % 2]).mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(folder / f"{n}.png")
+    task = {"kind": "images", "train": "photos", "classes": ["a", "b"], "size": [8, 8]}
+    assert_same_training(job_of(tmp_path, {**task, "flip": True}), tmp_path / "pi")
+
+
+@pytest.mark.parametrize("kind", ["tensors", "arrays", "split", "transformed"])
+def test_a_local_copy_is_used_only_if_it_is_equal(tmp_path, kind):
+    job = job_of(tmp_path, task_of(kind))
+    other = moved(job, tmp_path / "pi")
+    np.save(tmp_path / "pi/x.npy", x := np.load(tmp_path / "x.npy"))
+    with receiving(job):
+        assert not is_remote(build(other).task)
+    x[1, 0] += 1
+    np.save(tmp_path / "pi/x.npy", x)
+    assert "on pi differs" in assert_same_training(job, tmp_path / "pi")[0]
+
+
+def test_values_keep_their_types():
+    tensors = [torch.eye(3)[:, 1], torch.eye(2)[:1, 0], torch.ones(0, 2), torch.tensor(True)]
+    arrays = [np.float64(2), np.array(3, ">i2"), np.eye(2, 3).T, np.array(["é"]), np.ones(0)]
+    plain = {(1, "a"): [None, b"\0", "\ud800", float("nan"), 2**70], "tensor": ()}
+    value = namedtuple("Sample", "a b c d")(tensors, arrays, plain, torch.ones(2).bfloat16())
+    assert repr(decode(encode(value))) == repr(value)
+
+
+class Link:
+    """A source and a cache, with the requests between them."""
+
+    def __init__(self):
+        self.source, self.requests = SampleSource(), []
+        self.cache = SampleCache(self.send, 1 << 30)
+        self.receiver = Receiver("pi", self.cache, pytest.fail)
+
+    def send(self, body):
+        if "indices" in (request := decode(body)):
+            self.requests.append(request["indices"].tolist())
+        return self.source.respond(body)
+
+    def share(self, samples, own=lambda: Path("missing.npy").read_bytes()):
+        with loading_with(self.source.load):
+            coterie.shared_dataset("data", lambda: samples)
+        with loading_with(self.receiver.load):
+            return coterie.shared_dataset("data", own)
+
+
+@pytest.fixture
+def link():
+    with closing((made := Link()).cache):
+        yield made
+
+
+def test_the_cache_evicts_old_samples_and_is_not_changed_by_its_readers(link):
+    remote = link.share([torch.full((1000,), n) for n in range(9)])
+    link.cache.limit_bytes = 20_000
+    for index in (0, 1, 0, 2, 3, 0):
+        assert remote[index].add_(1)[0] == index + 1
+    assert link.requests == [[0], [1], [2], [3], [0]]
+    assert 16_000 < link.cache.num_bytes <= 20_000
+
+
+def test_an_augmentation_with_its_own_generator_is_not_cached(link):
+    rng = np.random.default_rng(0)
+    remote = link.share(Computed(lambda index: rng.random()))
+    assert remote[0] != remote[0]
+
+
+def test_objects_that_cannot_be_sent_need_a_local_copy(link):
+    with pytest.raises(JoinError, match=r"missing.npy.*type object, which cannot be sent"):
+        link.share(own := [object()])
+    link.receiver = Receiver("pi", link.cache, pytest.fail)
+    assert link.share(own, lambda: own) is own
+
+
+def test_a_broken_sample_is_reported(link):
+    with pytest.raises(UserCodeError, match=r"could not send .*ZeroDivisionError"):
+        link.share(Computed(lambda index: 1 / (index - 1)))[1]
+
+
+def test_a_source_that_restarts_with_other_data_is_refused(link):
+    remote = link.share([1, 2])
+    link.source.load(remote.store.address["key"], lambda: LoadedData([[1, 3]]))
+    with pytest.raises(UserCodeError, match="changed during the run"):
+        remote[1]
+
+
+def test_a_script_can_read_but_not_change_or_replace_a_dataset(link):
+    remote = link.share(Computed(str, 3))
+    assert (list(remote), remote[-1], remote.classes) == (["0", "1", "2"], "2", ("a", "b", "c"))
+    with pytest.raises(JobError, match="cannot set `transform`"):
+        remote.transform = abs
+    with pytest.raises(JobError, match="twice"):
+        link.share([4])
