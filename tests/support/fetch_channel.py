@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
 
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
@@ -33,3 +36,10 @@ class FetchChannel(ExitStack):
     def client(self, name: str, key: JoinKey | None = None) -> FetchClient:
         client = FetchClient(self.endpoint, key or self.keys.join_key, name)
         return self.enter_context(closing(client))
+
+
+def use_cache(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Move the cache of received models, whether or not huggingface_hub is installed."""
+    with suppress(ImportError):
+        monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(folder))
+    monkeypatch.setenv("HF_ASSETS_CACHE", str(folder))

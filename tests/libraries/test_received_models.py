@@ -1,0 +1,181 @@
+"""A machine without the Hub trains and serves pretrained models, and resumes from its backup."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import threading
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+
+from coterie.agents.files import models
+from coterie.agents.files.run_files import RunFiles
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
+from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.data.base_model import pinned
+from coterie.shards import weights_hub
+from coterie.tasks.image_models import build_image_model
+from coterie.tasks.language_model.model import load_base, load_base_tokenizer
+from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
+from tests.support.fetch_channel import FetchChannel, use_cache
+from tests.support.private_network import private_network
+
+COMMIT = "a" * 40
+CODE = r"coterie join ([0-9]+-[a-z-]+)"
+SIZES = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+SCRIPT = """
+import torch, transformers
+
+model = transformers.AutoModelForCausalLM.from_pretrained("org/base")
+tokenizer = transformers.AutoTokenizer.from_pretrained("org/base")
+ids = torch.tensor(tokenizer([f"{n:03}" for n in range(40)])["input_ids"])
+rows = [{"input_ids": row, "labels": row} for row in ids]
+args = transformers.TrainingArguments(
+    "out", num_train_epochs=150, save_strategy="no", disable_tqdm=True, use_cpu=True
+)
+transformers.Trainer(model, args, train_dataset=rows).train()
+"""
+
+
+def save_model(folder: Path):
+    (tokenizer := byte_tokenizer(None)).save_pretrained(folder)
+    config = transformers.LlamaConfig(**SIZES, vocab_size=len(tokenizer), num_hidden_layers=2)
+    (model := transformers.LlamaForCausalLM(config)).save_pretrained(folder, max_shard_size="20KB")
+    return model
+
+
+def save_in_hub_cache(hub: Path):
+    (hub / "models--org--base/refs").mkdir(parents=True)
+    (hub / "models--org--base/refs/main").write_text(COMMIT)
+    return save_model(hub / "models--org--base/snapshots" / COMMIT)
+
+
+@pytest.fixture(autouse=True)
+def empty_machine(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    use_cache(tmp_path / "cache", monkeypatch)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+
+
+@contextmanager
+def joined(name: str):
+    with FetchChannel() as channel:
+        ModelProvider(channel.broker, ModelOffer(Path("first").absolute(), names=[name]))
+        with RunFiles(channel.endpoint, channel.keys.join_key, "ann", Path(), Path()):
+            yield
+
+
+def test_a_folder_on_the_first_machine_is_loaded_by_tasks_and_by_own_code():
+    expected = save_model(Path("first/base")).state_dict()
+    spec = pinned(LanguageModelSpec(model="base", train="-"), "first")
+    with joined("base"):
+        assert load_base_tokenizer(spec, ".")("hi") == byte_tokenizer(None)("hi")
+        assert transformers.AutoTokenizer.from_pretrained("base").name_or_path == "base"
+        assert not list(Path("cache").rglob("*.safetensors"))
+        own = transformers.AutoModelForCausalLM.from_pretrained("base", trust_remote_code=True)
+        named = transformers.LlamaForCausalLM.from_pretrained(pretrained_model_name_or_path="base")
+        for model in (load_base(spec, "."), own, named):
+            torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
+    assert own.name_or_path == own.config.name_or_path == "base"
+    with pytest.raises(OSError, match="huggingface"):
+        transformers.AutoConfig.from_pretrained("base")
+
+
+@pytest.mark.parametrize("source", ["run", "own cache", "hub"])
+def test_a_model_from_the_hub_travels_only_if_needed(source, monkeypatch):
+    expected, before = save_in_hub_cache(Path("hub")), set(Path("hub").rglob("*"))
+    if source != "own cache":
+        monkeypatch.setattr(models, "cached_snapshot", lambda name, commit: None)
+        monkeypatch.setenv(models.SOURCE_VARIABLE, source)
+    with joined("org/base"):
+        model = load_base(LanguageModelSpec(model="org/base", revision=COMMIT, train="-"), ".")
+    assert torch.equal(model.lm_head.weight, expected.lm_head.weight)
+    assert Path("cache").exists() == (source == "run")
+    assert set(Path("hub").rglob("*")) == before
+
+
+def test_an_image_model_is_received():
+    config = transformers.ViTConfig(**SIZES, image_size=8, patch_size=4, num_hidden_layers=1)
+    (expected := transformers.ViTForImageClassification(config)).save_pretrained("first/vit")
+    with joined("vit"):
+        model = build_image_model(ImagesSpec(train="-", classes=[*"abc"], pretrained="vit"), ".")
+    torch.testing.assert_close(model.vit.state_dict(), expected.vit.state_dict())
+
+
+def test_a_silent_hub_is_not_awaited_for_the_layers_of_a_split_model(monkeypatch):
+    is_over = threading.Event()
+    monkeypatch.setattr(weights_hub, "PROBE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(weights_hub.HubFile, "_request", lambda *args: is_over.wait(60))
+    assert not weights_hub.HubFile("org/base", COMMIT, "model.safetensors").is_reachable()
+    is_over.set()
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with private_network(tmp_path, "desk", "laptop") as (desk, laptop):
+        save_in_hub_cache(desk.home / ".cache/huggingface/hub")
+        save_model(desk.folder / "base")
+        write(desk.folder, *({"question": f"{n}?", "answer": "Yup"} for n in range(40)))
+        (desk.folder / "train.py").write_text(SCRIPT)
+        yield desk, laptop
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        "finetune org/base chats.jsonl --epochs 100",
+        "finetune base chats.jsonl --epochs 40 --stages 2",
+        "run train.py",
+    ],
+    ids=["whole", "split", "script"],
+)
+def test_a_run_is_resumed_after_its_machine_is_gone(hosts, command):
+    (desk, laptop), (verb, *words) = hosts, command.split()
+    run = desk.start(verb, "--invite", "--backup-on=laptop", "--set=checkpoint_every_s=1", *words)
+    agent = laptop.start("join", run.await_output(CODE)[1], *["--accept-code"] * (verb == "run"))
+    run.await_output("laptop has a copy of step", count=2)
+    desk.power_off()
+    shutil.rmtree(desk.disk)
+    resume = shlex.split(agent.await_output(r"  coterie (train .*)")[1])
+    laptop.power_off()
+    laptop.run("cache", "clear")
+    laptop.run(*resume)
+    assert "exactly once" in laptop.run("audit", resume[-1])
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("options", [[], ["--stages=2"]], ids=["whole", "split"])
+def test_the_last_checkpoint_is_copied(hosts, options):
+    (desk, laptop), words = hosts, ["base", "chats.jsonl", "--steps=7", *options]
+    run = desk.start("finetune", *words, "--invite", "--backup-on=laptop")
+    assert "copy of the run at step 7" in laptop.run("join", run.await_output(CODE)[1])
+    assert run.wait() == 0
+    assert "laptop has a copy of step 7" in run.output
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("source", ["base", "tuned", "adapter"])
+def test_a_replica_gets_its_model_from_the_server(hosts, source):
+    desk, laptop = hosts
+    if source == "tuned":
+        desk.run("finetune", "org/base", "chats.jsonl", "--steps=1", "--name=tuned")
+    elif source == "adapter":
+        peft, base = pytest.importorskip("peft"), save_model(desk.folder / "base")
+        base.name_or_path = "org/base"
+        model = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM"))
+        model.save_pretrained(desk.folder / "adapter", save_embedding_layers=False)
+    server = desk.start("serve", source, "--invite")
+    laptop.start("join", server.await_output(CODE)[1])
+    server.await_output(READY, timeout_s=200)
+    cached = {model["name"] for model in json.loads(laptop.run("cache", "--json"))["models"]}
+    assert ("base" if source == "base" else "org/base") in cached
