@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
+import signal
 import threading
 from contextlib import contextmanager
 from pathlib import Path
@@ -145,7 +146,8 @@ def test_a_run_is_resumed_after_its_machine_is_gone(hosts, command):
     desk.power_off()
     shutil.rmtree(desk.disk)
     resume = shlex.split(agent.await_output(r"  coterie (train .*)")[1])
-    laptop.power_off()
+    agent.process.send_signal(signal.SIGINT)
+    assert agent.wait(60) == 130
     laptop.run("cache", "clear")
     laptop.run(*resume)
     assert "exactly once" in laptop.run("audit", resume[-1])
@@ -176,6 +178,6 @@ def test_a_replica_gets_its_model_from_the_server(hosts, source):
         model.save_pretrained(desk.folder / "adapter", save_embedding_layers=False)
     server = desk.start("serve", source, "--invite")
     laptop.start("join", server.await_output(CODE)[1])
-    server.await_output(READY, timeout_s=200)
+    server.await_output("laptop ready", timeout_s=200)
     cached = {model["name"] for model in json.loads(laptop.run("cache", "--json"))["models"]}
     assert ("base" if source == "base" else "org/base") in cached

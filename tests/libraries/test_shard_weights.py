@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from coterie.data.model_cache import cached_models
+from coterie.data.received_models import models_from
 from coterie.errors import CheckpointError, JobError
 from coterie.shards import weights_files
 from coterie.shards.weights import ModelSource, cached_tensors, open_weights
@@ -139,6 +141,15 @@ def test_a_returning_agent_receives_only_what_it_lacks(model, monkeypatch):
     model.save_pretrained("base")
     assert provide(changed := ModelSource.named("base"), NAMES) == 2 * TENSOR_BYTES
     assert not cached(changed, NAMES[0]).any()
+
+
+def test_own_runs_do_not_use_received_layers(monkeypatch):
+    monkeypatch.setattr(service, "local_weights", lambda source: None)
+    source = ModelSource.named("base")
+    with models_from(lambda *request: None):
+        assert provide(source, NAMES) == 2 * TENSOR_BYTES
+    assert not source.cache.path(NAMES[0]).exists()
+    assert [model.name for model in cached_models()] == [source.name]
 
 
 def test_weights_that_change_during_a_run_are_refused(model):

@@ -80,7 +80,7 @@ def test_a_file_that_changes_during_the_transfer_is_refused(source):
 
 def test_a_full_disk_is_reported_before_the_transfer(monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=1_000_000))
-    with pytest.raises(JobError, match=r"only 1.00 MB are free. Free it."):
+    with pytest.raises(JobError, match=r"only 1 MB are free. Free it"):
         download(max_blocks=0)
 
 

@@ -33,6 +33,11 @@ def models_from(find: FindModel) -> Iterator[None]:
         _sources.remove(find)
 
 
+def has_joined_run() -> bool:
+    """Return whether this process gets its models from another machine."""
+    return bool(_sources)
+
+
 def received_model(
     name: str, revision: str | None = None, with_weights: bool = True, may_run_code: bool = False
 ) -> Path | None:

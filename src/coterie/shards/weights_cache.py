@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from coterie.data.model_cache import DISK_REMEDY, LAYERS, cache_folder, mark_used
+from coterie.data.received_models import has_joined_run
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.shards.weights_files import LocalFile, TensorInfo, TensorPlace
@@ -72,6 +73,8 @@ class WeightsCache:
     """The cache of one version of one model. Several processes may use it at once."""
 
     def __init__(self, model: str, version: str) -> None:
+        if has_joined_run():  # The user's own runs must not load what another machine has sent.
+            version = f"received {version}"
         self.folder, self._model = cache_folder() / LAYERS / _file_name(version), model
 
     def path(self, name: str) -> Path:
