@@ -16,6 +16,8 @@ from typing import Any
 import psutil
 import torch
 
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.agents.files.run_files import RunFiles
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
@@ -81,6 +83,7 @@ class JoinSettings:
     # the key, the name and the forwarder's endpoint, and returns why it ended.
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
+    files: RunFiles | None = None
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -144,11 +147,11 @@ def _join_once(
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING and settings.serve is not None:
             run = welcome.model_copy(update={"job": welcome.job["run"]})
-            root = _code_folder(settings, run, client)
+            root = _accept(settings, run, client, is_training=bool(welcome.job.get("trains")))
             client.close()  # the server knows this replica by its other connection
             return _print_reason(settings.serve(welcome.job, root, key, name, forwarder)), False
         files = _receive_files(client, welcome.num_files)
-        root = _code_folder(settings, welcome, client)
+        root = _accept(settings, welcome, client, is_training=True)
         job = {**welcome.job, "root": str(root.resolve())}
         executor = AgentEffectExecutor(name, client, transports, rest_s)
         data = data_access(job, name, client, partial(FetchClient, endpoint, key, name), executor)
@@ -242,6 +245,17 @@ def _check_byte_order(byte_order: str) -> None:
         )
 
 
+def _accept(
+    settings: JoinSettings, welcome: Welcome, client: ControlClient, is_training: bool
+) -> Path:
+    """Check the job, start its backup if this machine keeps it, and return the code's folder."""
+    root = _code_folder(settings, welcome, client)
+    if settings.files is not None and is_training:
+        shipped = welcome.source_files if settings.accepts_code else {}
+        settings.files.keep_backup({**welcome.job, "root": str(root.resolve())}, shipped)
+    return root
+
+
 def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient) -> Path:
     """Return the folder of the run's code: the verified local one, or a shipped copy."""
     try:
@@ -327,6 +341,7 @@ def _configure_torch(num_threads: int) -> None:
 
 
 def _run_with_exit_code(run: Callable[[], str]) -> int:
+    inherit_backup_models()
     try:
         run()
     except CoterieError as error:

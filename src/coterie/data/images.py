@@ -168,7 +168,8 @@ def list_images(folder: Path) -> tuple[list[Path], list[str]]:
     Hidden files and those that operating systems and archivers add are skipped silently.
     """
     try:
-        entries = sorted(_entries(folder, frozenset()))
+        # Windows compares paths without case, which would give its agents another order.
+        entries = sorted(_entries(folder, frozenset()), key=lambda path: path.parts)
     except OSError as error:
         raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
     is_image = {path: path.suffix.lower() in IMAGES for path in entries}
@@ -187,7 +188,8 @@ def list_images(folder: Path) -> tuple[list[Path], list[str]]:
 def list_subfolders(folder: Path) -> list[Path]:
     """Return the folders directly inside a folder, without hidden and system folders."""
     try:
-        return sorted(path for path in folder.iterdir() if not _is_hidden(path) and path.is_dir())
+        found = (path for path in folder.iterdir() if not _is_hidden(path) and path.is_dir())
+        return sorted(found, key=lambda path: path.name)
     except OSError as error:
         raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
 

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.errors import EXIT_FAILED
 from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.memory_limit import own_limit_bytes
@@ -72,6 +73,7 @@ def _create(path: str, context: object) -> object:
 def main(name: str, root: str, duty: str, device: str) -> None:
     """Run a local agent, whose parent passes the key and the offer on standard input."""
     _, key = read_parent()
+    inherit_backup_models()
     run_stage_agent(json.load(sys.stdin), Path(root), key, name, duty=float(duty), device=device)
 
 

@@ -11,6 +11,7 @@ import os
 import platform
 import re
 import shutil
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from importlib import metadata
@@ -20,6 +21,7 @@ from typing import Any, Literal
 import psutil
 
 from coterie.machine.addresses import listen_on, parse_listen_address
+from coterie.machine.interfaces import InterfaceAddress, own_addresses
 from coterie.machine.resources import Gpu, MachineResources, achieved_cores, read_resources
 from coterie.machine.throttle import can_throttle
 
@@ -80,6 +82,7 @@ class MachineFacts:
     shm_bytes: int | None  # size of /dev/shm, if there is one
     python: str
     versions: Mapping[str, str | None]  # by package; None: not installed
+    addresses: tuple[InterfaceAddress, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -147,6 +150,7 @@ def gather_facts(listen: str, runs: Path, spin_s: float) -> MachineFacts:
         shm_bytes=shutil.disk_usage(shm).total if shm.is_dir() else None,
         python=platform.python_version(),
         versions={name: _version(name) for name in LOWEST_VERSIONS},
+        addresses=tuple(own_addresses()),
     )
 
 
@@ -276,7 +280,7 @@ def _check_container(facts: MachineFacts) -> Iterator[HealthFinding]:
             "batches",
             "start the container with --shm-size=1g, or set num_workers=0",
         )
-    if not facts.can_throttle:
+    if not facts.can_throttle and sys.platform == "linux":
         yield HealthFinding(
             "note",
             "control groups cannot be written, so throttled agents pause between steps instead",
@@ -302,9 +306,12 @@ def _describe(facts: MachineFacts) -> dict[str, str]:
         f"{facts.achieved_cores:.2f} obtained, psutil reports {facts.reported_cores}",
         "memory": f"{_gib(machine.memory_available_bytes)} available "
         f"of {_gib(machine.memory_limit_bytes)}",
-        "gpus": ", ".join(map(_describe_gpu, machine.gpus)) or "none",
+        "gpus": ", ".join(map(_describe_gpu, machine.gpus))
+        or "none from NVIDIA (--self-test also finds Apple and Intel GPUs)",
         "disk": f"{_gib(facts.disk_free_bytes)} free for {facts.runs}",
         "/dev/shm": "none" if facts.shm_bytes is None else _gib(facts.shm_bytes),
+        "addresses": ", ".join(f"{a.host} ({a.interface}, {a.kind})" for a in facts.addresses)
+        or "none",
         "listen": f"{facts.listen} {'refused' if facts.listen_refusal else 'free'}",
         "throttling": "control groups" if facts.can_throttle else "pauses between steps",
         "python": facts.python,

@@ -310,6 +310,17 @@ class Checkpoint(Record, kind="checkpoint"):
     """The longest time that an agent paused training for it."""
 
 
+class Backup(Record, kind="backup"):
+    """The machine that `backup_on` names has copied the run, or the run waits for that."""
+
+    member: str
+    """The name of its agent."""
+    text: str
+    """A description for the screen."""
+    step: int = OPTIONAL
+    """The step of the copied checkpoint."""
+
+
 class Best(Record, kind="best"):
     """New best weights were written."""
 

@@ -49,7 +49,7 @@ class DiskTensors(TorchFunctionMode):
                     "TMPDIR to a folder on a disk that has room for the whole model."
                 ) from error
         if isinstance(result, Tensor | tuple) and not isinstance(result, torch.Size):
-            for mapping in self._mappings:
+            for mapping in self._mappings if hasattr(mmap, "MADV_DONTNEED") else ():  # not Windows
                 mapping.madvise(mmap.MADV_DONTNEED)
         return result
 

@@ -7,10 +7,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
+from coterie.transport.fetch.broker import FetchBroker
 
 POLL_S = 1.0
 
@@ -27,6 +29,9 @@ class ReplicaAdmission:
         is_taken: Callable[[str], bool],
     ) -> None:
         self._control = ControlServer(listen, keys)
+        key = keys.join_key.agent_public
+        admission = Admission(frozenset({key}), own_key=key)
+        self.broker = FetchBroker(self._control.port_forwarder, keys, admission)
         self._control.port_forwarder.forward_to_server(call_address)
         self.endpoint = self._control.endpoint
         self._welcome, self._is_taken = welcome, is_taken
@@ -38,6 +43,7 @@ class ReplicaAdmission:
         """Stop admitting machines, and close the port."""
         self._wakeup_writer.close()
         self._thread.join()
+        self.broker.close()
         self._control.close()
         self._wakeup_reader.close()
 

@@ -361,6 +361,12 @@ class SampleLedger:
         for data_epoch in sorted(self.free):
             self._finish_epoch(data_epoch)
 
+    @property
+    def last_logged_round(self) -> int:
+        """The round up to which the log records all samples."""
+        unlogged = [*self.issued, *self.provisional, *dict(self.unlogged_rounds)]
+        return min(unlogged, default=self.next_round) - 1
+
     def take_unlogged(self) -> tuple[list[tuple[int, RoundLeases]], list[int]]:
         """Return the rounds and epochs that have become final since the last call."""
         final, finished = self.unlogged_rounds, self.unlogged_epochs
