@@ -119,6 +119,12 @@ class _DeviceNames(TorchFunctionMode):
             is_name = isinstance(value, str | torch.device) and str(value) in names
             return torch.device("cuda", 0) if is_name and call is not torch.device else value
 
+        if call in (Tensor.__getitem__, Tensor.__setitem__) and isinstance(args[0], GpuTensor):
+            # torch would convert lists to tensors on `meta`, which loses their values.
+            parts = args[1] if isinstance(args[1], tuple) else (args[1],)
+            index = (torch.tensor(p) if isinstance(p, list | tuple) else p for p in parts)
+            values = (torch.tensor(v) if isinstance(v, int | float) else v for v in args[2:])
+            args = args[0], tuple(index), *values
         named = {key: complete(value) for key, value in (kwargs or {}).items()}
         copies = call in (torch.tensor, torch.as_tensor)
         device = named.pop("device", None) if copies else None
@@ -162,6 +168,7 @@ def _backend_functions(kind: str) -> dict[str, Any]:
 def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
     """In this thread, the stand-in is the machine's accelerator."""
     with pytest.MonkeyPatch.context() as patch, _Operations(), _DeviceNames():
+        patch.setattr("coterie.machine.precision.GPU_SHAPE", (8, 8))
         patch.delenv("COTERIE_DEVICE", raising=False)
         patch.setattr(GpuTensor, "device", torch.device(kind, 0))
         for each in ("cuda", "mps", "xpu"):

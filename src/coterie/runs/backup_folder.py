@@ -7,7 +7,6 @@ that of a run that crashed itself, and it can be resumed.
 from __future__ import annotations
 
 import itertools
-import os
 import re
 import shlex
 import shutil
@@ -15,7 +14,7 @@ from pathlib import Path
 
 from coterie.config.job import Job, dump_job
 from coterie.errors import CoterieError
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.atomic_file import atomic_write, replace_file
 from coterie.runs import checkpoint
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.run_lock import exclusive_use
@@ -70,7 +69,7 @@ class BackupFolder:
             with atomic_write(self.path / "job.yaml", is_durable=True) as partial:
                 partial.write_text(dump_job(job), encoding="utf-8")
             for name in (EVENTS_FILE, *(name for name in names if name.startswith("best"))):
-                os.replace(self.incoming / name, self.path / name)
+                replace_file(self.incoming / name, self.path / name)
                 (self.incoming / name).unlink(missing_ok=True)  # It stays if both are one file.
             checkpoint.move_into(self.path, saved)
         return saved.step

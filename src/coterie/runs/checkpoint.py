@@ -95,7 +95,7 @@ def move_into(run: Path, saved: LoadedCheckpoint) -> None:
     _clean_up(folder)
     for inner in (saved.folder, *filter(Path.is_dir, saved.folder.rglob("*"))):
         sync_folder(inner)
-    os.replace(saved.folder, folder / f".step-{saved.step}.partial")
+    replace_file(saved.folder, folder / f".step-{saved.step}.partial")
     _commit(run, saved.step)
     _prune(folder, saved.step, keep=1)
 

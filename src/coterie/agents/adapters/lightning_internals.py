@@ -6,11 +6,13 @@ import copy
 import csv
 import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
+from filelock import FileLock
 from torch import Tensor, nn
 
 from coterie.agents.user_loop.open_step import restore_buffers
@@ -34,8 +36,12 @@ def keep_csv_rows(writer: Any) -> None:
 
 def prepare_data_in_turns(prepare: Callable[[Any], None], connector: Any) -> None:
     """Call `prepare_data` under a lock, since agents on one machine download the same files."""
+    if sys.platform == "win32":  # A lock on the script would keep other agents from reading it.
+        with FileLock(os.path.join(tempfile.gettempdir(), "coterie-prepare-data.lock")):
+            prepare(connector)
+        return
     with open(sys.modules["__main__"].__file__ or __file__) as script:
-        with suppress(ImportError, OSError):  # Windows and some file systems have no such locks
+        with suppress(OSError):  # some file systems have no such locks
             import fcntl
 
             fcntl.flock(script, fcntl.LOCK_EX)

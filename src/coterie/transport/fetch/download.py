@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coterie.errors import JobError
+from coterie.machine.atomic_file import replace_file
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import (
     BLOCK_BYTES,
@@ -121,7 +122,7 @@ class Download:
             file.truncate(info.num_bytes)
             os.fsync(file.fileno())
         (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
-        os.replace(self._partial(name), self.folder / name)
+        replace_file(self._partial(name), self.folder / name)
 
 
 def _content(path: Path) -> FileInfo | None:
