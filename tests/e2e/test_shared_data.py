@@ -69,14 +69,14 @@ def write_job(host, task=TASK, **keys):
 
 def start(hosts, *arguments):
     run = hosts[0].start("up", *arguments)
-    address, key = run.await_output(r"coterie join (\S+) --key (\S+)").groups()
+    address, key = run.await_output(r"coterie join (\S+) --key '?([^'\s]+)").groups()
     return run, hosts[1].start("join", address, "--key", key, "--name", "pi")
 
 
 def finish(hosts, *arguments, exit_code=0):
     run, agent = start(hosts, *arguments)
+    assert agent.wait() == exit_code, run.output + agent.output
     assert run.wait() == exit_code, run.output + agent.output
-    assert agent.wait() == 0 or exit_code, agent.output
     return run.output + agent.output
 
 

@@ -18,10 +18,16 @@ import torch
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.files.run_files import RunFiles
+from coterie.agents.group.recovery import Stopped
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
-from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
+from coterie.agents.runtime.raised_error import (
+    AgentFailed,
+    AgentRefused,
+    describe_raised,
+    errors_on_screen,
+)
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.shared_data import Execute, data_access
@@ -53,6 +59,7 @@ from coterie.machine.torch_device import best_device
 from coterie.runs.event_text import printable
 from coterie.tasks.allowed_calls import EVERY_MODULE, check_calls
 from coterie.tasks.passes import seeded_rng
+from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
@@ -199,11 +206,10 @@ def _run_job(
             reason = run_separate_agent(job, hello, transports.connect_to_server, execute)
             return _checked_end(client, reason), False
         worker = _make_worker(learner or _build_learner(job), hello, files)
-    except AgentFailed:
+    except (AgentFailed, AgentRefused):
         raise
     except CoterieError as error:
-        client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
-        return _print_reason(str(error)), False
+        return _refuse(client, error), False
     except Exception as error:  # raised by the user's code while the task is built
         client.send(message := describe_raised(error))
         print(hide_secrets(message.traceback), file=sys.stderr)
@@ -214,6 +220,13 @@ def _run_job(
     if worker.raised_reason:
         raise AgentFailed(worker.raised_reason)
     return _checked_end(client, reason), worker.should_rejoin
+
+
+def _refuse(client: ControlClient, error: CoterieError) -> str:
+    client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
+    if is_remote_agent() and not isinstance(error, Stopped):
+        raise AgentRefused(str(error)) from None
+    return _print_reason(str(error))
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:

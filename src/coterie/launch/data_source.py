@@ -12,6 +12,7 @@ import sys
 import traceback
 from typing import IO, NoReturn
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.agents.user_loop.api import current_agent
@@ -84,6 +85,7 @@ def main(job_file: str, coordinator_pid: str) -> None:
     server = SourceServer(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # The user's code must not touch the pipes.
     os.dup2(2, 1)
+    torch.set_flush_denormal(True)  # as agents do
     job = load_job(job_file)
     try:
         if job.script is None:

@@ -27,6 +27,10 @@ class AgentFailed(TrainingError):
     """This agent has failed and may be restarted. The coordinator already knows why."""
 
 
+class AgentRefused(CoterieError):
+    """This remote agent cannot run the job, which its exit code shows. The coordinator knows."""
+
+
 def describe_raised(error: Exception) -> CodeRaised:
     """Build the message that describes an exception to the coordinator."""
     is_certain = isinstance(error, ScriptRaised) and error.is_certain_elsewhere

@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from coterie.agents.adapters.install import adapters_installed
-from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
 from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext, is_machine_error
 from coterie.agents.user_loop.script_output import MAX_LINE_CHARS, ScriptPrints, capture_output
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
 from coterie.errors import CoterieError, quoted
-from coterie.tasks.sharing.loading import may_lack_data
+from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
@@ -54,7 +54,7 @@ def run_script(context: ScriptContext) -> str:
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
-        remedy = MISSING_FILE if may_lack_data() and _is_missing_file(error) else ""
+        remedy = MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
         reason = f"the script raised {quoted(error)}{remedy}"
         return _report_failure(context, agent, reason, traceback_text)
     return "the script ended"
@@ -83,6 +83,8 @@ def _report_failure(
 ) -> str:
     if not agent.has_begun():
         context.send(JobRefused(reason=reason, traceback=traceback_text))
+        if is_remote_agent():
+            raise AgentRefused(reason)
     elif agent.has_had_batch():
         context.send(RunFailed(reason=f"{agent.name}: {reason}", traceback=traceback_text))
     else:  # such as printing the loss of a batch that it never had

@@ -36,7 +36,7 @@ def loading_with(loader: Loader | None) -> Iterator[None]:
         _loader.reset(token)
 
 
-def may_lack_data() -> bool:
+def is_remote_agent() -> bool:
     """Return whether this agent has joined from another machine, as only those have a loader."""
     return _loader.get() is not None
 

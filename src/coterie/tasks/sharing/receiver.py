@@ -37,6 +37,7 @@ class Receiver:
         own, states, local = SampleSource(), get_rng_states(), None
         try:
             local = own.load(key, read)
+            problem = own.descriptions[key].get("error", "")  # It may open files on demand.
         except (Exception, SystemExit) as error:  # Libraries report a missing file in many ways.
             problem = quoted(error).partition(". ")[0].rstrip(".")
         offered = self.cache.describe(key)
@@ -50,7 +51,7 @@ class Receiver:
                 )
             return local
         is_comparable = all(part["digest"] for part in offered["datasets"])
-        if local is None:
+        if local is None or problem:
             print(f"receives {key} from the first machine ({problem})", flush=True)
         elif is_comparable and own.descriptions[key].get("digest") == offered["digest"]:
             return local
