@@ -16,10 +16,18 @@ from typing import Any
 import psutil
 import torch
 
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.agents.files.run_files import RunFiles
+from coterie.agents.group.recovery import Stopped
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
-from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
+from coterie.agents.runtime.raised_error import (
+    AgentFailed,
+    AgentRefused,
+    describe_raised,
+    errors_on_screen,
+)
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.shared_data import Execute, data_access
@@ -51,6 +59,7 @@ from coterie.machine.torch_device import best_device
 from coterie.runs.event_text import printable
 from coterie.tasks.allowed_calls import EVERY_MODULE, check_calls
 from coterie.tasks.passes import seeded_rng
+from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
@@ -81,6 +90,7 @@ class JoinSettings:
     # the key, the name and the forwarder's endpoint, and returns why it ended.
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
+    files: RunFiles | None = None
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -144,11 +154,11 @@ def _join_once(
         print(f"joined the run at {endpoint} as {name}", flush=True)
         if welcome.job.get("kind") == SERVING and settings.serve is not None:
             run = welcome.model_copy(update={"job": welcome.job["run"]})
-            root = _code_folder(settings, run, client)
+            root = _accept(settings, run, client, is_training=bool(welcome.job.get("trains")))
             client.close()  # the server knows this replica by its other connection
             return _print_reason(settings.serve(welcome.job, root, key, name, forwarder)), False
         files = _receive_files(client, welcome.num_files)
-        root = _code_folder(settings, welcome, client)
+        root = _accept(settings, welcome, client, is_training=True)
         job = {**welcome.job, "root": str(root.resolve())}
         executor = AgentEffectExecutor(name, client, transports, rest_s)
         data = data_access(job, name, client, partial(FetchClient, endpoint, key, name), executor)
@@ -196,11 +206,10 @@ def _run_job(
             reason = run_separate_agent(job, hello, transports.connect_to_server, execute)
             return _checked_end(client, reason), False
         worker = _make_worker(learner or _build_learner(job), hello, files)
-    except AgentFailed:
+    except (AgentFailed, AgentRefused):
         raise
     except CoterieError as error:
-        client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
-        return _print_reason(str(error)), False
+        return _refuse(client, error), False
     except Exception as error:  # raised by the user's code while the task is built
         client.send(message := describe_raised(error))
         print(hide_secrets(message.traceback), file=sys.stderr)
@@ -211,6 +220,13 @@ def _run_job(
     if worker.raised_reason:
         raise AgentFailed(worker.raised_reason)
     return _checked_end(client, reason), worker.should_rejoin
+
+
+def _refuse(client: ControlClient, error: CoterieError) -> str:
+    client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
+    if is_remote_agent() and not isinstance(error, Stopped):
+        raise AgentRefused(str(error)) from None
+    return _print_reason(str(error))
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:
@@ -240,6 +256,17 @@ def _check_byte_order(byte_order: str) -> None:
             "This machine is big-endian, but agents exchange numbers in little-endian order. "
             "Leave it out of the run."
         )
+
+
+def _accept(
+    settings: JoinSettings, welcome: Welcome, client: ControlClient, is_training: bool
+) -> Path:
+    """Check the job, start its backup if this machine keeps it, and return the code's folder."""
+    root = _code_folder(settings, welcome, client)
+    if settings.files is not None and is_training:
+        shipped = welcome.source_files if settings.accepts_code else {}
+        settings.files.keep_backup({**welcome.job, "root": str(root.resolve())}, shipped)
+    return root
 
 
 def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient) -> Path:
@@ -327,6 +354,7 @@ def _configure_torch(num_threads: int) -> None:
 
 
 def _run_with_exit_code(run: Callable[[], str]) -> int:
+    inherit_backup_models()
     try:
         run()
     except CoterieError as error:

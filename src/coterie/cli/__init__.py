@@ -18,6 +18,7 @@ from typer.core import TyperGroup
 
 from coterie import __version__
 from coterie.cli import (
+    cache,
     chat,
     containers,
     dashboard,
@@ -53,7 +54,7 @@ COMMANDS_BY_SECTION = {
         "audit",
         "graph",
     ),
-    "Train on several machines": ("up", "join", "pairings", "federate", "doctor"),
+    "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
     "Plan a cluster": ("plan", "simulate", "place"),
     "Deploy and configure": ("deploy", "keys", "health", "schema"),
 }
@@ -138,6 +139,7 @@ app.command(
     cls=train.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=train.UP_SETTINGS
 )(train.up)
 app.add_typer(runs.app, name="runs", rich_help_panel=SECTIONS["runs"])
+app.add_typer(cache.app, name="cache", rich_help_panel=SECTIONS["cache"])
 app.add_typer(deploy.app, name="deploy", rich_help_panel=SECTIONS["deploy"])
 for internal_command in (join.stand_by, serve.replica, serve.stage):
     app.command(hidden=True)(internal_command)

@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -231,21 +231,27 @@ def _join_as_agent(
 ) -> None:
     pid, _, duty = beside.partition("@")
     watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
+    from coterie.agents.files.run_files import RunFiles
     from coterie.machine.throttle import DutyCycle
 
     rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
+    files = None
     if not int(pid):
         _check_access(endpoint, join_key, agent_name, options.wait)
-    import_torch(AGENT_MODULE)
-    from coterie.agents import process as agent
+        files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
+    with files or nullcontext():
+        import_torch(AGENT_MODULE)
+        from coterie.agents import process as agent
 
-    allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
-    join_settings = agent.JoinSettings(
-        *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
-        serve=_serve,
-        is_preemptible=True,
-    )
-    raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
+        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
+        join_settings = agent.JoinSettings(
+            *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
+            serve=_serve,
+            is_preemptible=True,
+            files=files,
+        )
+        if exit_code := agent.main(agent_name, join_settings, options.threads, rest_s):
+            raise typer.Exit(exit_code)
 
 
 def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
+from coterie.runs.backup_folder import BACKUP_MARK, INCOMING, INPUTS, OUTGOING
 from coterie.runs.best_weights import all_scores
 from coterie.runs.event_text import json_numbers, run_metrics, text_of
 from coterie.runs.find_run import EVENTS_FILE, OWN_FILES
@@ -83,6 +84,8 @@ def delete_run(folder: Path) -> list[Path]:
             continue
         if path.name == "checkpoints" and path.is_dir():
             _delete_checkpoints(path)
+        elif path.name in (INPUTS, INCOMING, OUTGOING) and not path.is_symlink():
+            shutil.rmtree(path)
         elif path.is_file() and OWN_FILES.fullmatch(path.name):
             path.unlink()
     return _remove_if_empty(folder)
@@ -121,9 +124,11 @@ def _last_events(log: Path) -> list[dict[str, Any]]:
 
 
 def _state(folder: Path, events: Sequence[Mapping[str, Any]]) -> str:
-    """Return "running", or how the run has ended."""
+    """Return "running", "backup", or how the run has ended."""
     if find_user(folder) is not None:
         return "running"
+    if (folder / BACKUP_MARK).exists():
+        return "backup"
     ends = [event for event in events if event.get("kind") in ("run", "stopped")]
     if not ends or ends[-1]["kind"] == "run":
         return "cut short"
