@@ -82,8 +82,9 @@ def test_a_resumed_copy_gives_the_weights_of_the_original(machines, tmp_path):
     coterie(*shlex.split(report.command)[1:], "--set", "until.steps=9")
     assert checkpoint.load(folder).files["model.safetensors"] == expected
     assert "exactly once" in coterie("audit", folder)
+    (own := copy.folder.inputs / "own.csv").touch()
     coterie("runs", "rm", folder)
-    assert not folder.exists()
+    assert set(folder.rglob("*")) == {own, own.parent}
 
 
 def test_a_resumed_copy_is_not_overwritten(machines):

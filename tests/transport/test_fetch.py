@@ -1,4 +1,4 @@
-"""The channel by which agents request bytes from the coordinator and from each other."""
+"""The channel by which agents request bytes from the coordinator."""
 
 from __future__ import annotations
 
@@ -26,18 +26,16 @@ def echo(name: str, body: bytes) -> bytes:
     return name.encode() + body
 
 
-@pytest.mark.parametrize("agent", ["", "bob"])
-def test_concurrent_requests_get_their_own_responses(channel: FetchChannel, agent: str) -> None:
-    (channel.client(agent) if agent else channel.broker).provide("echo", echo)
+def test_concurrent_requests_get_their_own_responses(channel: FetchChannel) -> None:
+    channel.broker.provide("echo", echo)
     ann, bodies = channel.client("ann"), [os.urandom(size) for size in (0, 3_000_000, 1, 1 << 18)]
-    bad, *responses = [ann.request("echo", body, agent) for body in (b"bad", *bodies)]
+    bad, *responses = [ann.request("echo", body) for body in (b"bad", *bodies)]
     assert [response.result(60) for response in responses] == [b"ann" + body for body in bodies]
     with pytest.raises(FetchError, match="no such sample"):
         bad.result(60)
 
 
-@pytest.mark.parametrize("lost", ["provider", "coordinator"])
-def test_an_open_request_survives_a_loss(channel: FetchChannel, lost: str) -> None:
+def test_an_open_request_survives_a_new_coordinator(channel: FetchChannel) -> None:
     has_started, may_end = threading.Event(), threading.Event()
 
     def slow_echo(name: str, body: bytes) -> bytes:
@@ -45,15 +43,12 @@ def test_an_open_request_survives_a_loss(channel: FetchChannel, lost: str) -> No
         may_end.wait(60)
         return echo(name, body)
 
-    (bob := channel.client("bob")).provide("echo", slow_echo)
+    channel.broker.provide("echo", slow_echo)
     response = channel.client("ann").request("echo", b"!")
     assert has_started.wait(60)
-    if lost == "provider":
-        bob.close()
-        channel.client("cy").provide("echo", echo)
-    else:
-        channel.stop()
-        channel.start()
+    channel.stop()
+    channel.start()
+    channel.broker.provide("echo", echo)
     may_end.set()
     assert response.result(60) == b"ann!"
 

@@ -15,6 +15,7 @@ from typing import IO, NoReturn
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.user_loop.api import current_agent
 from coterie.agents.user_loop.script import as_main
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
@@ -86,6 +87,7 @@ def main(job_file: str, coordinator_pid: str) -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # The user's code must not touch the pipes.
     os.dup2(2, 1)
     torch.set_flush_denormal(True)  # as agents do
+    inherit_backup_models()
     job = load_job(job_file)
     try:
         if job.script is None:

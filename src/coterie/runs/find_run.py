@@ -14,10 +14,10 @@ NUM_SUGGESTED = 5
 # What a run writes into its folder, besides checkpoints.
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
-    r"|\.in-use|(agent-\d+|coordinator|hub|spare)\.log(\.1)?|best(-.+)?\.safetensors"
+    r"|\.in-use|(agent-\d+|coordinator|hub|spare|data-source)\.log(\.1)?|best(-.+)?\.safetensors"
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
-    r"|terms\.json|\.backup|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
+    r"|terms\.json|invited|\.backup|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
     r"|\..+\.[0-9a-f]{8}\.partial"
 )
 

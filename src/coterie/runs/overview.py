@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.runs.backup_folder import BACKUP_MARK, INCOMING, INPUTS, OUTGOING
+from coterie.runs.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
 from coterie.runs.best_weights import all_scores
 from coterie.runs.event_text import json_numbers, run_metrics, text_of
 from coterie.runs.find_run import EVENTS_FILE, OWN_FILES
@@ -84,8 +84,12 @@ def delete_run(folder: Path) -> list[Path]:
             continue
         if path.name == "checkpoints" and path.is_dir():
             _delete_checkpoints(path)
-        elif path.name in (INPUTS, INCOMING, OUTGOING) and not path.is_symlink():
-            shutil.rmtree(path)
+        elif path.name in (INCOMING, OUTGOING):
+            shutil.rmtree(path, ignore_errors=True)
+        elif path.name == INPUTS and not path.is_symlink():  # The user may have added files.
+            for copied in (DATA, MODELS):
+                shutil.rmtree(path / copied, ignore_errors=True)
+            _remove_if_empty(path)
         elif path.is_file() and OWN_FILES.fullmatch(path.name):
             path.unlink()
     return _remove_if_empty(folder)

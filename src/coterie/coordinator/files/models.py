@@ -84,8 +84,12 @@ class ModelProvider:
 
     def prepare(self) -> None:
         """Hash the needed models in the background, so that the first agent need not wait."""
+        threading.Thread(target=self._list_needed, daemon=True).start()
+
+    def _list_needed(self) -> None:
         for model in self._offer.needed:
-            threading.Thread(target=self._list, args=(model,), daemon=True).start()
+            self._list(model.model_copy(update={"with_weights": False}))
+            self._list(model)
 
     def _list(self, request: ModelRequest) -> ModelListing:
         if not self._offer.includes(request.name):

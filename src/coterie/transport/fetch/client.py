@@ -1,4 +1,4 @@
-"""An agent's end of the fetch channel, with which it requests bytes and provides them."""
+"""An agent's end of the fetch channel, with which it requests bytes from the run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import time
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 import zmq
 
@@ -25,10 +24,8 @@ from coterie.transport.control.tcp import connect
 from coterie.transport.fetch.endpoint import (
     Endpoint,
     FetchError,
-    Handler,
     Header,
     ProviderUnavailable,
-    Service,
     join_body,
     to_frames,
 )
@@ -68,46 +65,33 @@ class FetchClient(Endpoint):
         self._thread.start()
 
     def request(
-        self, service: str, body: bytes, agent: str = "", wait_s: float = COORDINATOR_TIMEOUT_S
+        self, service: str, body: bytes, wait_s: float = COORDINATOR_TIMEOUT_S
     ) -> Future[bytes]:
         """Send a request without blocking.
 
         Args:
-            service: The name that the provider has passed to `provide`.
+            service: The name that was passed to `FetchBroker.provide`.
             body: The request, which the provider's handler receives.
-            agent: The provider. By default it is the coordinator, or else any agent.
-            wait_s: How long the run or the provider may be absent. A slow response does not count.
+            wait_s: How long the run or the service may be absent. A slow response does not count.
 
         Returns:
             The response. It raises `FetchError` if the handler has raised, and its subclass
             `ProviderUnavailable` after `wait_s`.
         """
-        header = Header(kind="request", number=next(self._numbers), service=service, agent=agent)
+        header = Header(kind="request", number=next(self._numbers), service=service)
         request = self._requests[header.number] = _Request(header, body, Future(), wait_s)
         self._call_soon(self._send_requests)
         if self._is_closed:
             self._on_close()
         return request.response
 
-    def provide(self, service: str, handler: Handler) -> None:
-        """Respond to other agents' requests for a service, one at a time, in a new thread."""
-        self._services[service] = Service(handler)
-        self._call_soon(self._announce)
-
-    def _announce(self) -> None:
-        for service in list(self._services):
-            self._send(to_frames(Header(kind="provide", service=service)))
-
     def _send_requests(self) -> None:
         for request in list(self._requests.values()):
             if self._is_connected and not request.is_sent:
                 request.is_sent = True
-                self._send(to_frames(request.header, request.body))
-
-    def _send(self, frames: list[Any]) -> None:
-        if self._is_connected:
-            with suppress(zmq.Again):
-                self._socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+                frames = to_frames(request.header, request.body)
+                with suppress(zmq.Again):
+                    self._socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
 
     def _on_handshake(self) -> None:
         result = self._handshakes.read()
@@ -116,17 +100,12 @@ class FetchClient(Endpoint):
             self._is_connected = result is Handshake.ACCEPTED
             for request in list(self._requests.values()):
                 request.is_sent = False
-            self._announce()
             self._send_requests()
 
     def _on_message(self) -> None:
         head, *frames = self._socket.recv_multipart(copy=False)
         header, body = Header.model_validate_json(head.bytes), join_body(frames)
-        if header.kind == "request":
-            self._services[header.service].submit(
-                header, body, lambda reply: self._call_soon(lambda: self._send(reply))
-            )
-        elif header.kind == "response":
+        if header.kind == "response":
             self._finish(header.number, body)
         elif header.kind == "error":
             self._finish(header.number, FetchError(body.decode(errors="replace")))

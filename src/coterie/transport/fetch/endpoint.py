@@ -2,30 +2,23 @@
 
 from __future__ import annotations
 
-import logging
 import socket
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, Literal
 
 import zmq
 from pydantic import BaseModel
 
-from coterie.errors import CoterieError, quoted
+from coterie.errors import CoterieError
 
 FRAME_BYTES = 1 << 18  # A ping has to wait for the frame that is being sent.
 PING_MS, PING_TIMEOUT_MS = 2_000, 30_000
 TICK_S = 0.25
-
-# It receives the name of the requesting agent and the request, and returns the response.
-Handler = Callable[[str, bytes], bytes]
-
-_LOGGER = logging.getLogger("coterie.fetch")
 
 
 class FetchError(CoterieError):
@@ -33,16 +26,15 @@ class FetchError(CoterieError):
 
 
 class ProviderUnavailable(FetchError):
-    """Nobody provides the service, or the run cannot be reached."""
+    """The run does not provide the service, or it cannot be reached."""
 
 
 class Header(BaseModel, frozen=True):
     """The first frame of a message. The other frames are its body."""
 
-    kind: Literal["provide", "request", "response", "error", "unavailable", "probe"]
+    kind: Literal["request", "response", "error", "unavailable"]
     number: int = 0
     service: str = ""
-    agent: str = ""  # the wanted provider on the way to the broker, and the requester after it
 
 
 def to_frames(header: Header, body: bytes = b"") -> list[Any]:
@@ -57,31 +49,6 @@ def join_body(frames: list[zmq.Frame]) -> bytes:
     return b"".join(frame.buffer for frame in frames)
 
 
-class Service:
-    """Runs a handler in a thread of its own, for one request after another."""
-
-    def __init__(self, handler: Handler) -> None:
-        self._handler, self._thread = handler, ThreadPoolExecutor(1, "fetch-service")
-
-    def submit(self, header: Header, body: bytes, reply: Callable[[list[Any]], object]) -> None:
-        """Queue a request. `reply` receives the frames of the response."""
-        with suppress(RuntimeError):  # The process is exiting.
-            self._thread.submit(lambda: reply(self._respond(header, body)))
-
-    def _respond(self, header: Header, body: bytes) -> list[Any]:
-        try:
-            response = self._handler(header.agent, body)
-            return to_frames(Header(kind="response", number=header.number), response)
-        except Exception as error:
-            if not isinstance(error, CoterieError):
-                _LOGGER.exception("A request for %s failed.", header.service)
-            return to_frames(Header(kind="error", number=header.number), quoted(error).encode())
-
-    def close(self) -> None:
-        """Discard the requests that have not started."""
-        self._thread.shutdown(wait=False, cancel_futures=True)
-
-
 class Endpoint(ABC):
     """Uses a socket from one thread only, because ZeroMQ sockets are not thread-safe."""
 
@@ -91,7 +58,6 @@ class Endpoint(ABC):
         self._socket.sndhwm = self._socket.rcvhwm = 0  # Callers limit their open requests.
         self._socket.maxmsgsize = 2 * FRAME_BYTES
         self._socket.heartbeat_ivl, self._socket.heartbeat_timeout = PING_MS, PING_TIMEOUT_MS
-        self._services: dict[str, Service] = {}
         self._readers: dict[Any, Callable[[], None]] = {self._socket: self._on_message}
         self._calls = deque[Callable[[], object]]()
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -106,8 +72,6 @@ class Endpoint(ABC):
         self._is_closed = True
         self._call_soon(lambda: None)
         self._thread.join()
-        for service in self._services.values():
-            service.close()
         self._on_close()
         self._context.destroy(linger=0)
         self._wakeup_reader.close()
@@ -138,8 +102,8 @@ class Endpoint(ABC):
     @abstractmethod
     def _on_message(self) -> None: ...
 
-    @abstractmethod
-    def _on_tick(self) -> None: ...
+    def _on_tick(self) -> None:
+        return
 
     @abstractmethod
     def _on_close(self) -> None: ...
