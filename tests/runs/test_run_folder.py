@@ -86,7 +86,7 @@ def test_a_full_disk_leaves_the_job_file_of_a_resumed_run(
         (folder / "checkpoints").mkdir()
     write_text = Path.write_text
 
-    def write_half(path: Path, text: str) -> int:
+    def write_half(path: Path, text: str, encoding: str) -> int:
         write_text(path, text[: len(text) // 2])
         raise OSError(28, "No space left on device")
 
