@@ -10,17 +10,20 @@ float64.
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
+import torch.utils._device
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
+CUDA = torch.device("cuda", 0)
 TOTAL_BYTES, USED_BYTES = 8 << 30, 1 << 28
 aten = torch.ops.aten
 BETWEEN_DEVICES = {
@@ -34,7 +37,7 @@ class GpuTensor(Tensor):
 
     held: Tensor
     __torch_function__ = torch._C._disabled_torch_function_impl
-    device = torch.device("cuda", 0)  # type: ignore[assignment]
+    device = CUDA  # type: ignore[assignment]
     is_cuda, is_cpu, is_meta = True, False, False  # type: ignore[assignment]
 
     @staticmethod
@@ -117,8 +120,12 @@ class _DeviceNames(TorchFunctionMode):
         def complete(value: Any) -> Any:
             names = GpuTensor.device.type, str(GpuTensor.device)
             is_name = isinstance(value, str | torch.device) and str(value) in names
-            return torch.device("cuda", 0) if is_name and call is not torch.device else value
+            return CUDA if is_name and call is not torch.device else value
 
+        given = (*args, *(kwargs or {}).values(), torch.utils._device.CURRENT_DEVICE)
+        if any(map(_is_really_meta, given)) and complete((kwargs or {}).get("device")) != CUDA:
+            with _disable_current_modes():
+                return call(*args, **(kwargs or {}))
         if call in (Tensor.__getitem__, Tensor.__setitem__) and isinstance(args[0], GpuTensor):
             # torch would convert lists to tensors on `meta`, which loses their values.
             parts = args[1] if isinstance(args[1], tuple) else (args[1],)
@@ -130,6 +137,12 @@ class _DeviceNames(TorchFunctionMode):
         device = named.pop("device", None) if copies else None
         made = call(*map(complete, args), **named)
         return made if device is None else made.to(device)  # torch would copy it by itself
+
+
+def _is_really_meta(value: Any) -> bool:
+    if isinstance(value, str | torch.device):
+        return str(value) == "meta"
+    return type(value) in (Tensor, torch.nn.Parameter) and value.is_meta
 
 
 def _backend_functions(kind: str) -> dict[str, Any]:
@@ -164,19 +177,32 @@ def _backend_functions(kind: str) -> dict[str, Any]:
     }
 
 
+def extend_to_new_threads(patch: pytest.MonkeyPatch) -> None:
+    """Let threads that start from now on use the stand-in too."""
+    run = threading.Thread.run
+
+    def run_with_stand_in(thread: threading.Thread) -> None:
+        with _Operations(), _DeviceNames():
+            run(thread)
+
+    patch.setattr(threading.Thread, "run", run_with_stand_in)
+
+
 @contextlib.contextmanager
 def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
     """In this thread, the stand-in is the machine's accelerator."""
     with pytest.MonkeyPatch.context() as patch, _Operations(), _DeviceNames():
         patch.setattr("coterie.machine.precision.GPU_SHAPE", (8, 8))
+        # In inference mode, torch would not decompose operations before they reach the stand-in.
+        patch.setattr(torch._C, "_InferenceMode", lambda mode: torch.set_grad_enabled(not mode))
         patch.delenv("COTERIE_DEVICE", raising=False)
         patch.setattr(GpuTensor, "device", torch.device(kind, 0))
         for each in ("cuda", "mps", "xpu"):
             patch.setattr(GpuTensor, f"is_{each}", each == kind)
         patch.setattr(torch.cuda, "_lazy_init", lambda: None)
-        patch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(kind))
+        patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device(kind))
         stream = SimpleNamespace(is_capturing=bool)
-        patch.setattr(torch.accelerator, "current_stream", lambda: stream)
+        patch.setattr(torch.accelerator, "current_stream", lambda device=None: stream)
         for name, function in _backend_functions(kind).items():
             patch.setattr(torch.get_device_module(kind), name, function)
         yield patch

@@ -236,4 +236,5 @@ _METADATA = frozenset({
     "__hash__", "__len__", "device", "dim", "dtype", "element_size", "grad", "grad_fn",
     "is_complex", "is_cpu", "is_cuda", "is_floating_point", "is_leaf", "is_meta", "layout", "ndim",
     "numel", "requires_grad", "requires_grad_", "shape", "size", "untyped_storage",
+    "is_mps", "is_xpu",
 })  # fmt: skip

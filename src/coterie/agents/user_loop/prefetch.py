@@ -112,6 +112,9 @@ class BatchFetcher:
         self._workers: DataLoader[Any] | None = None  # not started before they save time
         self._has_slow_samples = False
         self._is_remote = any(locate(samples, [0]))
+        if self._has_workers and self._is_remote:  # Only a forked worker can reach the source.
+            context = loader.multiprocessing_context or multiprocessing
+            self._has_workers = context.get_start_method() == "fork"
         self._seeds: torch.Generator | None = None  # of the workers
         self._requested: list[list[int]] = []  # of each worker
         self._arriving: Iterator[PackedSamples] = iter(())
