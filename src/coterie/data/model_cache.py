@@ -1,7 +1,7 @@
 """The cache of received models and of the layers of split models, beside the Hub's own cache.
 
-    models/HASH/     the files of a model, named by the hash of their contents
-    weights/HASH/    the tensors of a split model
+models/HASH/     the files of a model, named by the hash of their contents
+weights/HASH/    the tensors of a split model
 """
 
 from __future__ import annotations
