@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from coterie.cli import app, invite
+from coterie.cli import app, invite_codes
 from coterie.config.job import load_job, parse_job
 from coterie.launch.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
@@ -41,8 +41,8 @@ def test_a_resumed_federation_invites_only_the_remaining_guests(desk):
     assert not job.share_data
     assert not job.agents.ship
     write_key_files(desk.folder, ["ann", "bob"])
-    invite._make_inviter(job, desk.folder, len).skip_guest("ann")
-    assert invite._make_inviter(job, desk.folder, len).refresh().guest == "bob"
+    invite_codes._make_inviter(job, desk.folder, len).skip_guest("ann")
+    assert invite_codes._make_inviter(job, desk.folder, len).refresh().guest == "bob"
 
 
 def test_the_live_screen_shows_the_code_on_a_short_terminal():

@@ -17,7 +17,7 @@ from coterie.cli import app, train
 def test_up_takes_no_option_from_a_script_silently(words, passed, warning, tmp_path, monkeypatch):
     jobs = []
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(train, "run_job", lambda job, *_: jobs.append(job))
+    monkeypatch.setattr(train, "run_job", lambda job, *_, **__: jobs.append(job))
     (tmp_path / "train.py").write_text("parser.add_argument('--memory')")
     output = CliRunner().invoke(app, f"up --listen 127.0.0.1:0 {words}").output
     assert jobs[0].script.args == passed.split()

@@ -258,7 +258,7 @@ def _show_how_to_join(
     if session.pairing_server is None:
         session.write_output(None, key_instructions)
         return
-    from coterie.cli.invite import CodePrinter
+    from coterie.cli.invite_codes import CodePrinter
     from coterie.transport.pairing.inviter import Inviter
 
     ships_code = session.options.ship

@@ -298,7 +298,7 @@ def _showing_how_to_join(
     """Add invitation codes, or else the address and key, to the events on the screen."""
     key_instructions = _guest_instructions if job.federation else _join_instructions
     if invites:
-        from coterie.cli.invite import inviting
+        from coterie.cli.invite_codes import inviting
 
         return inviting(job, on_screen, write_output, key_instructions)
 
