@@ -120,6 +120,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 MODEL = ("--step", "--model", "--device", "--use")
 DATA = ("--label", "--ignore", "--objective", "--model")
 LEARN = (
+    *("--invite", "--share-data", "--backup-on", "--no-encrypt"),
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
     *("--dashboard", "--memory"),
 )
@@ -177,7 +178,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--port", "--host", "--name", "--token-file", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
-            *("--listen", "--ship", "--engine", "--ray-address", "--wait"),
+            *("--invite", "--listen", "--ship", "--engine", "--ray-address", "--wait"),
             *("--dashboard", "--runs", "--json"),
         ],
         "plan": [
@@ -203,13 +204,15 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--runs", "--json"),
         ],
         "join": [
-            *("endpoint", "--key", "--name", "--root", "--threads", "--allow", "--data", "--yes"),
-            *("--wait", "--edge", "--runs", "--accept-code", "--memory"),
+            *("endpoint", "words", "--key", "--name", "--root", "--threads", "--allow", "--data"),
+            *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory", "--at", "--stay"),
         ],
+        "pairings": ["--revoke", "--json"],
+        "cache": ["--json"],
         "federate": [
             *("path", "--keys", "--continue"),
-            *("--simulate", "--dashboard", "--set", "--resume", "--resume-from", "--runs"),
-            *("--json", "--plain"),
+            *("--simulate", "--invite", "--dashboard", "--set", "--resume", "--resume-from"),
+            *("--runs", "--json", "--plain"),
         ],
         "up": [
             *("path", "args", "--set", *LEARN, "--ranks", "--keys", "--continue"),
@@ -218,7 +221,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "keys": ["folder", "--job", "--json"],
         "health": ["--max-silence-s", "--json"],
-        "doctor": ["--listen", "--json"],
+        "doctor": ["address", "--key", "--self-test", "--listen", "--json"],
         "explain": ["run", "--runs", "--json"],
         "graph": ["run", "--out", "--runs", "--json"],
         "audit": ["run", "--runs", "--json"],
@@ -623,6 +626,7 @@ class TestJoin:
             parent_process.ProcessWatchdog, "start", lambda watch: calls.append("tied")
         )
         monkeypatch.setattr("coterie.cli.join._check_access", lambda *where: calls.append(where[0]))
+        monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
         return calls
 
     def test_the_default_name_is_the_machines(self, calls: list[Any]) -> None:
@@ -683,6 +687,7 @@ class TestKey:
         places: list[process.JoinSettings] = []
         monkeypatch.setattr(process, "main", lambda name, place, *_: places.append(place) or 0)
         monkeypatch.setattr("coterie.cli.join._check_access", lambda *_: None)
+        monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
         return places
 
     def test_is_a_file_or_its_text_or_read_from_the_terminal(
