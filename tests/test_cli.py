@@ -218,7 +218,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "keys": ["folder", "--job", "--json"],
         "health": ["--max-silence-s", "--json"],
-        "doctor": ["--listen", "--json"],
+        "doctor": ["address", "--key", "--self-test", "--listen", "--json"],
         "explain": ["run", "--runs", "--json"],
         "graph": ["run", "--out", "--runs", "--json"],
         "audit": ["run", "--runs", "--json"],

@@ -464,7 +464,7 @@ def test_checking_a_key_reports_whether_it_is_valid(
 
 
 def test_checking_a_key_fails_without_a_coordinator() -> None:
-    with pytest.raises(JoinError, match="Check the address, and copy"):
+    with pytest.raises(JoinError, match="Run `coterie doctor 127"):
         check_join_key(free_port(), KEYS.join_key, "ann", timeout_s=0.01)
 
 
