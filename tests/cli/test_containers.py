@@ -33,7 +33,9 @@ def start(desk, monkeypatch):
 
     def start(*words):
         resumed, job = [], desk.job(agents={"speeds": [2, 1]})
-        monkeypatch.setattr(up, "run_job", lambda job, runs, resume, *_, **__: resumed.append(resume))
+        monkeypatch.setattr(
+            up, "run_job", lambda job, runs, resume, *_, **__: resumed.append(resume)
+        )
         words = ("--agents", 0, "--listen", "127.0.0.2:0", "--runs", desk.runs, *words)
         return invoke("up", job, "--continue", *words).exit_code, resumed
 
