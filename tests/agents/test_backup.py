@@ -108,6 +108,12 @@ def test_a_checkpoint_is_copied_only_when_the_log_has_its_samples(machines):
     assert steps == [None, None, 2, 3]
 
 
+def test_the_last_warning_says_that_the_backup_machine_never_joined(machines):
+    machines.open(name="second")
+    machines.provider.finish()
+    assert "No machine has joined with the name laptop" in machines.log[-1]
+
+
 def test_a_damaged_checkpoint_is_reported_and_leaves_the_copy_intact(machines):
     copy = machines.open()
     copy.update()

@@ -35,6 +35,7 @@ from coterie.agents.user_loop.group_agent import ScriptContext
 from coterie.agents.user_loop.script import run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
 from coterie.agents.whole_model import check_memory_limit
+from coterie.config.data_paths import paths_outside_root
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
@@ -158,10 +159,11 @@ def _join_once(
             client.close()  # the server knows this replica by its other connection
             return _print_reason(settings.serve(welcome.job, root, key, name, forwarder)), False
         files = _receive_files(client, welcome.num_files)
-        root = _accept(settings, welcome, client, is_training=True)
+        root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
         executor = AgentEffectExecutor(name, client, transports, rest_s)
-        data = data_access(job, name, client, partial(FetchClient, endpoint, key, name), executor)
+        connect = partial(FetchClient, endpoint, key, name)
+        data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
         with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
             return _run_job(job, hello, files, client, transports, execute, learner)
     finally:
@@ -259,17 +261,29 @@ def _check_byte_order(byte_order: str) -> None:
 
 
 def _accept(
-    settings: JoinSettings, welcome: Welcome, client: ControlClient, is_training: bool
+    settings: JoinSettings,
+    welcome: Welcome,
+    client: ControlClient,
+    is_training: bool,
+    can_receive: bool = False,
 ) -> Path:
     """Check the job, start its backup if this machine keeps it, and return the code's folder."""
-    root = _code_folder(settings, welcome, client)
+    root = _code_folder(settings, welcome, client, can_receive)
     if settings.files is not None and is_training:
         shipped = welcome.source_files if settings.accepts_code else {}
         settings.files.keep_backup({**welcome.job, "root": str(root.resolve())}, shipped)
     return root
 
 
-def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient) -> Path:
+def _may_read_data(settings: JoinSettings, job: dict[str, Any]) -> bool:
+    """Return whether the job's data paths may be opened on this machine."""
+    trusts_run = settings.accepts_code or EVERY_MODULE in settings.allowed_modules
+    return trusts_run or not paths_outside_root(parse_job(job))
+
+
+def _code_folder(
+    settings: JoinSettings, welcome: Welcome, client: ControlClient, can_receive: bool = False
+) -> Path:
     """Return the folder of the run's code: the verified local one, or a shipped copy."""
     try:
         if not settings.accepts_code:
@@ -277,7 +291,8 @@ def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient
             # A served Hugging Face folder has no job, and so it names no code.
             if welcome.job and EVERY_MODULE not in settings.allowed_modules:
                 job = parse_job({**welcome.job, "root": str(settings.root.resolve())})
-                check_calls(job, welcome.code_digests, settings.allowed_modules)
+                receives_data = can_receive and bool(job.share_data)
+                check_calls(job, welcome.code_digests, settings.allowed_modules, receives_data)
             return settings.root
         if not (welcome.code_digests or welcome.source_files):  # A built-in task has no code.
             return settings.root

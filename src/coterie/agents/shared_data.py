@@ -35,15 +35,24 @@ def data_access(
     client: ControlClient,
     connect: Callable[[], FetchClient],
     execute: Execute,
+    may_read: bool = True,
 ) -> Iterator[Execute]:
     """Let a remote agent receive data if the job allows it, and yield the executor to use."""
     if not job.get("share_data"):
-        with loading_with(_read_or_explain):
+        with loading_with(_read_or_explain if may_read else lambda key, read: _refuse_read()):
             yield execute
         return
     feed = DataFeed(job.get("data_cache"), name, client, connect, execute)
-    with closing(feed), loading_with(feed.receiver.load):
+
+    def load(key: str, read: Read) -> LoadedData:
+        return feed.receiver.load(key, read if may_read else _refuse_read)
+
+    with closing(feed), loading_with(load):
         yield feed.execute
+
+
+def _refuse_read() -> LoadedData:
+    raise JobError("This agent reads data only below its --root.")
 
 
 def _read_or_explain(key: str, read: Read) -> LoadedData:

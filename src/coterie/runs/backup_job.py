@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job, parse_job
-from coterie.config.language_model import LanguageModelSpec
-from coterie.config.table_spec import TableSpec
 
 # They describe the first machine, or would send data to places that its owner chose.
 MACHINE_KEYS = {
@@ -21,14 +18,6 @@ MACHINE_KEYS = {
     "baselines",
     "track",
 }
-
-
-def data_paths(job: Job) -> dict[str, str]:
-    """Return the data files and folders of a built-in task by their keys."""
-    if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec):
-        return {}
-    values = job.task.model_dump(include={"train", "validation", "test"})
-    return {key: value for key, value in values.items() if isinstance(value, str)}
 
 
 def portable_job(job: Job, root: str, task_paths: Mapping[str, str]) -> Job:

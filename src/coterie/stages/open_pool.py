@@ -14,6 +14,7 @@ from typing import Any
 
 import psutil
 
+from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
@@ -57,7 +58,8 @@ class PoolSettings:
 
     def full_offer(self, address: str) -> dict[str, Any]:
         """Return what agents are told when they start or join."""
-        run = self.job.model_dump(by_alias=True, mode="json") if self.job else {}
+        job = self.job and with_data_below_root(self.job)
+        run = job.model_dump(by_alias=True, mode="json") if job else {}
         fixed = {"kind": "serving", "holds_shard": True, "address": address}
         return {"run": run, **self.offer, **fixed}
 

@@ -6,16 +6,13 @@ Without this check, whoever runs the coordinator could make an agent call any in
 from __future__ import annotations
 
 import functools
-import os
-from collections.abc import Collection, Iterable
-from pathlib import Path
+from collections.abc import Collection
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie.config.images_spec import ImagesSpec
+from coterie.config.data_paths import paths_outside_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import called_names
 from coterie.errors import JobError
 from coterie.tasks.references import import_module
@@ -32,11 +29,14 @@ EVERY_MODULE = "*"
 REMOTE_CODE_MODULE = "transformers_modules"  # under which transformers imports a model's own code
 
 
-def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str]) -> None:
+def check_calls(
+    job: Job, shared_files: Collection[str], allowed: Collection[str], receives_data: bool = False
+) -> None:
     """Raise JobError if a job refers to a callable outside the shared files and allowed modules.
 
     `shared_files` are paths below the job's root that both sides have. `allowed` lists modules, and
-    includes their submodules.
+    includes their submodules. Data outside the root is refused too, unless the agent
+    `receives_data` instead of reading it.
 
     >>> from coterie.config.task_specs import TaskSpec
     >>> task = TaskSpec(model="torch.nn:Linear", train="shutil:which", test="shutil:which")
@@ -54,9 +54,9 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
             "both sides share. Do not join this run."
         )
     if isinstance(job.task, LanguageModelSpec):
-        _check_language_model(job.task, job.root, allowed)
-    if isinstance(job.task, TableSpec | ImagesSpec):
-        _check_data_paths((job.task.train, job.task.test), job.root)
+        _check_language_model(job.task, allowed)
+    if not receives_data:
+        _check_data_paths(job)
     known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
     refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
     if refused:
@@ -67,24 +67,22 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
         )
 
 
-def _check_language_model(spec: LanguageModelSpec, root: str, allowed: Collection[str]) -> None:
-    """Refuse a model's own code, and data files that the machine's owner has not offered."""
+def _check_language_model(spec: LanguageModelSpec, allowed: Collection[str]) -> None:
+    """Refuse a model's own code, unless the machine's owner allows it."""
     if spec.trust_remote_code and REMOTE_CODE_MODULE not in allowed:
         raise JobError(
             f"The job runs Python code that comes with the model {spec.model!r:.80}. If you trust "
             f"it, join with --allow {REMOTE_CODE_MODULE}"
         )
-    _check_data_paths((spec.train, spec.validation), root)
 
 
-def _check_data_paths(paths: Iterable[object], root: str) -> None:
-    for file in (name for name in paths if isinstance(name, str)):
-        if not Path(os.path.abspath(Path(root, file))).is_relative_to(os.path.abspath(root)):
-            raise JobError(
-                f"The job reads {file!r:.80}, which is outside {root}. Keep the data in the job's "
-                "folder, or join with a --root that contains it. If you trust the run, you can "
-                "also join with --allow '*'"
-            )
+def _check_data_paths(job: Job) -> None:
+    if paths := paths_outside_root(job):
+        raise JobError(
+            f"The job reads {paths[0]!r:.80}, which is outside {job.root}. Keep the data in the "
+            "job's folder, or join with a --root that contains it. If you trust the run, you can "
+            "also join with --allow '*'"
+        )
 
 
 class _KnownModules:

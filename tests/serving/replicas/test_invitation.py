@@ -51,8 +51,15 @@ def test_another_key_is_refused(admission):
         check_join_key(admission[0], CoordinatorKeys.make().join_key, "eve", TIMEOUT_S)
 
 
-def test_a_replica_may_join_wherever_the_training_data_is(tmp_path):
-    task = {"kind": "images", "train": "../photos", "test": "/photos", "classes": ["a", "b"]}
+@pytest.mark.parametrize(
+    "task",
+    [
+        {"kind": "images", "train": "../photos", "test": "/photos", "classes": ["a", "b"]},
+        {"kind": "images", "train": "..", "test": "/", "classes": ["a", "b"]},
+        {"kind": "language_model", "model": "base", "train": "/data/chats.jsonl"},
+    ],
+)
+def test_a_replica_may_join_wherever_the_training_data_is(tmp_path, task):
     keys = {"name": "photos", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"epochs": 1}}
     source = Source(tmp_path, "photos", parse_job({**keys, "task": task, "root": str(tmp_path)}))
     secrets = CoordinatorKeys.make()

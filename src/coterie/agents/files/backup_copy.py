@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.agents.files.models import ModelReceiver
+from coterie.config.data_paths import data_paths
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -17,7 +18,7 @@ from coterie.data.model_files import SENDABLE_FILES, names_own_code
 from coterie.data.received_models import write_origin
 from coterie.errors import JobError
 from coterie.runs.backup_folder import CODE_FILES, DATA, INPUTS, MODELS, RUN_FILES, BackupFolder
-from coterie.runs.backup_job import data_paths, portable_job
+from coterie.runs.backup_job import portable_job
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download

@@ -11,12 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
+from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
 from coterie.data.images import list_images
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs import checkpoint, events
 from coterie.runs.backup_folder import CHECKPOINT, OUTGOING
-from coterie.runs.backup_job import data_paths
 from coterie.runs.event_text import format_duration
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.liveness import mark_alive
@@ -85,7 +85,10 @@ class BackupProvider:
         self._log_copy()
         if version and self._copy.version != version:
             remedy = self._report.problem or f"Copy {self._folder} yourself."
-            self._warn(f"{self._name} has not copied the last checkpoint. {remedy}")
+            problem = f"{self._name} has not copied the last checkpoint."
+            if self._heard_s == -math.inf:
+                problem = f"No machine has joined with the name {self._name} to keep one."
+            self._warn(f"{problem} {remedy}")
         shutil.rmtree(self._folder / OUTGOING, ignore_errors=True)
 
     @property

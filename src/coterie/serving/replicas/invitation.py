@@ -11,10 +11,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from coterie.config.images_spec import ImagesSpec
+from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.errors import CoterieError, JobError, quoted
@@ -72,11 +71,7 @@ class Invitation:
 
     def _job(self) -> Job | None:
         job = self.source.job and self.source.job.model_copy(update={"root": self.source.root})
-        if job and isinstance(job.task, TableSpec | ImagesSpec):
-            # Replicas read no training data, but would refuse a path outside their root.
-            task = job.task.model_copy(update={"train": ".", "test": None})
-            job = job.model_copy(update={"task": task})
-        return job
+        return job and with_data_below_root(job)
 
     def _model_offer(self, model: str) -> ModelOffer:
         """Offer a run's pretrained models, or a served folder and the base model of its adapter."""
