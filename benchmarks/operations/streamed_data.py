@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,12 +25,12 @@ from benchmarks.training.language_model import GSM8K, MODELS
 from coterie.runs.event_log import read
 from tests.support.private_network import Host, private_network
 
-NUM_IMAGES = 20_000
+NUM_IMAGES, NUM_STEPS = 8_000, 6
 
 
-def images(folder: Path) -> dict[str, Any]:
+def images(folder: Path, scale: float) -> dict[str, Any]:
     train = clothes().train
-    for number in range(NUM_IMAGES):
+    for number in range(round(scale * NUM_IMAGES)):
         path = folder / "clothes" / str(int(train.labels_N[number])) / f"{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(train.images_NHW[number, 0].numpy()).save(path)
@@ -38,11 +39,15 @@ def images(folder: Path) -> dict[str, Any]:
     return {"task": task, "batch": 256, "until": {"epochs": 1}}
 
 
-def fine_tuning(folder: Path) -> dict[str, Any]:
+def fine_tuning(folder: Path, scale: float) -> dict[str, Any]:
     lines = data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines(keepends=True)
     (folder / "chats.jsonl").write_text("".join(lines[:400]))
     task = {"kind": "language_model", "model": MODELS["135M"], "train": "chats.jsonl"}
-    return {"task": {**task, "validation": 0.005}, "batch": 8, "until": {"steps": 6}}
+    return {
+        "task": {**task, "validation": 0.005},
+        "batch": 8,
+        "until": {"steps": math.ceil(scale * NUM_STEPS)},
+    }
 
 
 WORKLOADS = {"images": images, "fine-tuning": fine_tuning}
@@ -68,9 +73,11 @@ def measure(workload: str, args: argparse.Namespace) -> Iterator[Row]:
     ):
         if workload == "fine-tuning":
             first.env = second.env = {"HF_HUB_CACHE": download_model()}
-        WORKLOADS[workload](second.home)
+        WORKLOADS[workload](second.home, args.scale)
         job = {"name": "job", "optimizer": "torch.optim:AdamW", "agents": {"use_all": True}}
-        (first.folder / "job.yaml").write_text(json.dumps(job | WORKLOADS[workload](first.folder)))
+        (first.folder / "job.yaml").write_text(
+            json.dumps(job | WORKLOADS[workload](first.folder, args.scale))
+        )
         for repeat in range(args.repeats):
             speeds = {
                 arm: samples_per_s(first, second, f"{arm}-{repeat}", arm == "streamed")
@@ -95,6 +102,7 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--mbit", type=int, default=1000)
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the length of a run")
     args = parser.parse_args()
     results = Results(args, [])
     for workload in () if args.show else args.workloads:

@@ -17,7 +17,7 @@ from tests.support.private_network import TIMEOUT_S, private_network
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 CODE = """
-import numpy as np, torch
+import coterie, numpy as np, torch
 
 class Noisy(torch.utils.data.TensorDataset):
     def __getitem__(self, index):
@@ -27,6 +27,9 @@ class Noisy(torch.utils.data.TensorDataset):
 def data(noisy=False):
     x = torch.from_numpy(np.load("x.npy"))
     return (Noisy if noisy else torch.utils.data.TensorDataset)(x, x.argmax(1))
+
+def never_cached():
+    return coterie.Transformed(data(), torch.abs)
 
 def model():
     return torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.Linear(3, 3))
@@ -73,10 +76,10 @@ def start(hosts, *arguments):
     return run, hosts[1].start("join", address, "--key", key, "--name", "pi")
 
 
-def finish(hosts, *arguments, exit_code=0):
+def finish(hosts, *arguments):
     run, agent = start(hosts, *arguments)
-    assert agent.wait() == exit_code, run.output + agent.output
-    assert run.wait() == exit_code, run.output + agent.output
+    assert agent.wait() == 0, run.output + agent.output
+    assert run.wait() == 0, run.output + agent.output
     return run.output + agent.output
 
 
@@ -112,7 +115,9 @@ def test_a_script_on_received_samples_equals_one_on_local_data(hosts):
 def test_a_script_that_lacks_its_data_is_told_the_remedy(hosts, line, remedy):
     for host in hosts:
         (host.folder / "train.py").write_text(f"import coterie, mine\n{line}")
-    assert remedy in finish(hosts, "--agents", 0, "--share-data", "train.py", exit_code=2)
+    _, agent = start(hosts, "--agents", 0, "--share-data", "train.py")
+    assert agent.wait() == 2
+    assert remedy in agent.output
 
 
 def test_separate_tasks_receive_their_samples(hosts):
@@ -122,8 +127,8 @@ def test_separate_tasks_receive_their_samples(hosts):
 
 @pytest.mark.parametrize(("num_local", "strategy"), [(0, "all-reduce"), (1, "local-sgd(4)")])
 def test_the_run_survives_its_source_and_its_coordinator(hosts, num_local, strategy):
-    keys = {"data_cache": 10_000, "until": {"minutes": 9}, "agents": {"use_all": True}}
-    write_job(hosts[0], strategy=strategy, **keys)
+    keys = {"until": {"minutes": 9}, "agents": {"use_all": True}}
+    write_job(hosts[0], {**TASK, "train": "mine:never_cached"}, strategy=strategy, **keys)
     run, agent = start(hosts, "--agents", num_local, "--share-data", "job.yaml")
 
     def events(kind):
