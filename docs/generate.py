@@ -45,7 +45,7 @@ def exported_name(name: str) -> str:
 # Names below `coterie`, by section. Methods to document follow a colon, and `*` stands for all.
 API = {
     "Training": "train federate load launch.result.RunResult:* load_job Job",
-    "Your own loop": "join agents.user_loop.api.ScriptAgent:*",
+    "Your own loop": "join shared_dataset agents.user_loop.api.ScriptAgent:*",
     "Tasks": "Supervised MultiTask:alone Prototypes Autoencoder:anomaly Contrastive:embed Clusters "
     "KMeans GaussianMixture PerCentre",
     "Data": "Table Transformed Streamed",

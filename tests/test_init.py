@@ -67,6 +67,7 @@ PUBLIC = [
     "load_job",
     "own_loss",
     "parse",
+    "shared_dataset",
     "train",
 ]
 

@@ -27,7 +27,7 @@ def test_kafka_is_reported(encrypt):
     task = {"model": "m:net", "train": "m:train", "test": "m:test"}
     job = {"name": "x", "optimizer": "torch.optim:SGD", "batch": 8, "until": {"steps": 9}}
     job |= {"task": {"kind": "separate", "tasks": {"a": task, "b": task}}, "encrypt": encrypt}
-    job |= {"knowledge": {"store": "kafka://127.0.0.1:9092/updates"}}
+    job |= {"agents": 2, "knowledge": {"store": "kafka://127.0.0.1:9092/updates"}}
     coordinator, logged = SeparateCoordinator(parse_job(job), num_agents=2), []
     coordinator.run.outbox.log = logged.append
     coordinator.start(now_s=0.0)

@@ -129,7 +129,7 @@ def test_facts_within_the_limits_have_no_findings(change: dict[str, Any]) -> Non
 def test_the_lowest_versions_are_those_of_the_package() -> None:
     project = Path(__file__).parents[2] / "pyproject.toml"
     asked = tomllib.loads(project.read_text())["project"]["dependencies"]
-    assert sorted(asked) == sorted(
+    assert sorted(each for each in asked if "win32" not in each) == sorted(
         f"{name}>={version}" for name, version in LOWEST_VERSIONS.items()
     )
 

@@ -23,7 +23,8 @@ KAFKA_WARNING = (
 
 def warn_of_kafka(run: BaseRun) -> None:
     """Warn if a job that should be encrypted sends its updates through a broker."""
-    if run.job.encrypt and run.job.knowledge is not None and run.job.knowledge.store:
+    job = run.job
+    if job.encrypt and job.knowledge and job.knowledge.store and job.agents.num_requested != 1:
         run.outbox.log(events.RunWarning(text=KAFKA_WARNING))
 
 
