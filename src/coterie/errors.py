@@ -58,12 +58,12 @@ def quoted(error: BaseException) -> str:
 
 
 def format_size(num_bytes: float, unit: str) -> str:
-    """Format a size in "MB" or "GB", with at least three significant digits.
+    """Format a size in "kB", "MB" or "GB", with at least three significant digits.
 
     >>> format_size(1_472_000_000, "MB"), format_size(1_472_000_000, "GB")
     ('1,472 MB', '1.47 GB')
     """
-    size = num_bytes / {"MB": 1e6, "GB": 1e9}[unit]
+    size = num_bytes / {"kB": 1e3, "MB": 1e6, "GB": 1e9}[unit]
     return f"{size:,.0f} {unit}" if size >= 100 else f"{size:.3g} {unit}"
 
 

@@ -90,6 +90,9 @@ def test_the_cache_is_listed_and_cleared(channel):
 
     folder = receive(channel)
     assert [model["name"] for model in json.loads(cache("--json"))["models"]] == ["base"]
+    assert "(incomplete)" not in cache()
+    (folder / ".partial").mkdir()
+    assert "(incomplete)" in cache()
     assert "is not in the cache" in cache("clear", "other")
     with transfer_lock(folder):
         assert "an agent is receiving it" in cache("clear")

@@ -25,6 +25,8 @@ def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
         lines = [
             f"{printable(model.name):<44}  {format_size(model.num_bytes, 'MB'):>10}  "
             f"last used {time.strftime('%Y-%m-%d %H:%M', time.localtime(model.last_used_s))}"
+            + "  (incomplete)"
+            * model.is_incomplete
             for model in models
         ]
         total = format_size(sum(model.num_bytes for model in models), "MB")

@@ -57,6 +57,11 @@ class CachedModel:
     num_bytes: int
     last_used_s: float  # Unix time
 
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether a transfer is running or was interrupted."""
+        return any(any(folder.glob("*.partial")) for folder in self.folders)
+
     def remove(self) -> None:
         """Delete the files, or raise CoterieError if that is not possible now."""
         try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -52,7 +54,8 @@ class Receiver:
             return local
         is_comparable = all(part["digest"] for part in offered["datasets"])
         if local is None or problem:
-            print(f"receives {key} from the first machine ({problem})", flush=True)
+            cause = "" if os.strerror(errno.ENOENT) in problem else f" ({problem})"
+            print(f"receives {key} from the first machine{cause}", flush=True)
         elif is_comparable and own.descriptions[key].get("digest") == offered["digest"]:
             return local
         else:

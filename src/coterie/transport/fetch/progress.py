@@ -31,18 +31,22 @@ class TransferProgress:
         self._what, self._total_bytes, self._done_bytes = what, total_bytes, 0
         self._began_s = self._printed_s = time.monotonic()
         if total_bytes:
-            _print(f"receiving {what}: {format_size(total_bytes, 'MB')}")
+            _print(f"receiving {what}: {_size(total_bytes)}")
 
     def add(self, num_bytes: int) -> None:
         """Count bytes that have arrived."""
         self._done_bytes += num_bytes
-        now_s, total = time.monotonic(), format_size(self._total_bytes, "MB")
+        now_s, total = time.monotonic(), _size(self._total_bytes)
         if self._done_bytes >= self._total_bytes:
             _print(f"received {self._what}: {total} in {now_s - self._began_s:.1f} s")
         elif now_s - self._printed_s >= INTERVAL_S:
             self._printed_s, fraction = now_s, self._done_bytes / self._total_bytes
             left_s = (now_s - self._began_s) * (1 / fraction - 1)
             _print(f"receiving {self._what}: {fraction:.0%} of {total}, {left_s:.0f} s left")
+
+
+def _size(num_bytes: int) -> str:
+    return format_size(num_bytes, "MB" if num_bytes >= 1e6 else "kB")
 
 
 def _print(line: str) -> None:
