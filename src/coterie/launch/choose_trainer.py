@@ -71,6 +71,8 @@ def launch(
     job = pin_ranks(job, checkpoint_folder)
     setups = setups and with_space_versions(setups, job)
     has_shards = is_split(job, checkpoint_folder)
+    if has_shards:
+        _check_batches_may_travel(job)
     with (
         open_run_folder(job, runs, resume) as run_folder,
         using_backup_models(run_folder),
@@ -83,6 +85,14 @@ def launch(
         train = _run_split if has_shards else train
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def _check_batches_may_travel(job: Job) -> None:
+    if job.share_data is False and job.agents.remote:
+        raise JobError(
+            "The agents of a split model receive their batches from this machine, but `share_data` "
+            "is off. Pass --share-data, or train a model that needs no split."
+        )
 
 
 def _check_backup(job: Job) -> None:
