@@ -14,5 +14,5 @@ def test_a_split_across_machines_is_refused_without_shared_data(tmp_path):
     job |= {"optimizer": "torch.optim:SGD", "batch": 8, "until": {"steps": 1}}
     job["agents"] = {"local": 0, "remote": 2, "join_timeout_s": 1}
     with pytest.raises(JobError, match="`share_data` is off"):
-        launch(parse_job(job), runs=tmp_path)
+        launch(parse_job(job), runs=tmp_path, resume=None, show=print)
     assert not any(tmp_path.iterdir())
