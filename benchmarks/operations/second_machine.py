@@ -61,7 +61,7 @@ def finetune(first: Host, second: Host | None, args: argparse.Namespace) -> Row:
         blocks = [b for b in select(events, kind="block") if second.name in b["shares"]]
         row["first_step_s"] = blocks[0]["time_s"] - joined_s if blocks else None
         row["plan"] = select(events, kind="decision")[-1]["chosen"]["strategy"]
-    start = (select(events, kind="block") or select(events, kind="task"))[0]
+    start = (select(events, kind="block") or select(events, kind="run"))[0]
     scores = select(events, kind="scores")[-1]
     row[f"{name} training_s"] = scores["time_s"] - start["time_s"]
     row[f"{name} whole_s"] = time.time() - began_s
