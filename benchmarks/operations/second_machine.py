@@ -68,20 +68,25 @@ def finetune(first: Host, second: Host | None, args: argparse.Namespace) -> Row:
     return row | {f"{name} loss": scores["metrics"]["test_loss"]}
 
 
-def measure(mbit: int, args: argparse.Namespace) -> Iterator[Row]:
+def download_model() -> tuple[str, str]:
+    """Download the model for the offline hosts, and return the cache and the weights file."""
     from huggingface_hub import constants, hf_hub_download
     from transformers import AutoTokenizer
 
-    AutoTokenizer.from_pretrained(MODELS["135M"])  # The hosts cannot download it.
-    weights = hf_hub_download(MODELS["135M"], "model.safetensors")
+    AutoTokenizer.from_pretrained(MODELS["135M"])
+    return constants.HF_HUB_CACHE, hf_hub_download(MODELS["135M"], "model.safetensors")
+
+
+def measure(mbit: int, args: argparse.Namespace) -> Iterator[Row]:
+    cache, weights = download_model()
     lines = data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines(keepends=True)
     for repeat in range(args.repeats):
         with (
             TemporaryDirectory() as folder,
             private_network(Path(folder), "first", "second", mbit_per_s=mbit) as (first, second),
         ):
-            first.env["HF_HUB_CACHE"] = constants.HF_HUB_CACHE
-            second.hide(Path(constants.HF_HUB_CACHE))
+            first.env["HF_HUB_CACHE"] = cache
+            second.hide(Path(cache))
             (first.folder / "chats.jsonl").write_text("".join(lines[:800]))
             row = {"mbit": mbit, "bytes_s": transfer_s(first, second, weights)}
             for helper in (second, None)[:: (-1) ** repeat]:

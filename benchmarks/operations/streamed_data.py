@@ -20,7 +20,7 @@ from PIL import Image
 from benchmarks.common.data import data_file
 from benchmarks.common.images import clothes
 from benchmarks.common.report import Results, Row, make_parser, print_table, select
-from benchmarks.operations.second_machine import start_on
+from benchmarks.operations.second_machine import download_model, start_on
 from benchmarks.training.language_model import GSM8K, MODELS
 from coterie.runs.event_log import read
 from tests.support.private_network import Host, private_network
@@ -72,7 +72,7 @@ def measure(workload: str, args: argparse.Namespace) -> Iterator[Row]:
         private_network(Path(folder), "first", "second", mbit_per_s=args.mbit) as (first, second),
     ):
         if workload == "fine-tuning":
-            first.env = second.env = {"HF_HUB_CACHE": download_model()}
+            first.env = second.env = {"HF_HUB_CACHE": download_model()[0]}
         WORKLOADS[workload](second.home, args.scale)
         job = {"name": "job", "optimizer": "torch.optim:AdamW", "agents": {"use_all": True}}
         (first.folder / "job.yaml").write_text(
@@ -85,16 +85,6 @@ def measure(workload: str, args: argparse.Namespace) -> Iterator[Row]:
             }
             ratio = speeds["streamed"] / speeds["local"]
             yield {"workload": workload, "mbit": args.mbit, **speeds, "ratio": ratio}
-
-
-def download_model() -> str:
-    """Return the cache with the model, which the hosts cannot download themselves."""
-    from huggingface_hub import constants, hf_hub_download
-    from transformers import AutoTokenizer
-
-    AutoTokenizer.from_pretrained(MODELS["135M"])
-    hf_hub_download(MODELS["135M"], "model.safetensors")
-    return constants.HF_HUB_CACHE
 
 
 def main() -> None:

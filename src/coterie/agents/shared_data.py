@@ -126,7 +126,7 @@ class DataFeed:
         return [(each.store, rows) for each, rows in locate_batch(self._learner.task, indices)]
 
     def _observe(self, message: object) -> None:
-        """See a message on arrival, while the agent may still be training on earlier leases."""
+        """Start prefetching as soon as a lease arrives, and record an order to stop."""
         if isinstance(message, Stop):
             self._stop = message
         elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:

@@ -206,7 +206,7 @@ def fork_random_state() -> AbstractContextManager[None]:
 
 
 def _backend(device: str) -> Any:
-    """Return a module such as `torch.cuda`, for what `torch.accelerator` lacks in PyTorch 2.9."""
+    """Return a device's module, such as `torch.cuda`, for functions specific to it."""
     return torch.get_device_module(device)
 
 

@@ -76,6 +76,6 @@ class BackupFolder:
 
 
 def release_backup(run_folder: Path) -> None:
-    """Make a copy a run of its own. This does nothing to other run folders."""
+    """Turn a backup into an ordinary run folder, so that later backups cannot overwrite it."""
     (run_folder / BACKUP_MARK).unlink(missing_ok=True)
     shutil.rmtree(run_folder / INCOMING, ignore_errors=True)

@@ -37,7 +37,7 @@ class AcceptedJob:
 
 
 class BackupCopy:
-    """Keeps one folder up to date."""
+    """Downloads a run's newest checkpoint, data and models into a backup folder."""
 
     def __init__(
         self,

@@ -23,7 +23,7 @@ MAX_COPYING_FRACTION = 0.2  # of the time, because training needs the same link
 
 
 class BackupKeeper:
-    """Reports in one thread and copies in another, so that a long copy is not taken for silence.
+    """Updates the backup in the background, and keeps reporting to the run during long copies.
 
     `open_copy` receives the ID of the run.
     """
@@ -38,7 +38,7 @@ class BackupKeeper:
         self._thread.start()
 
     def close(self, waits: bool) -> None:
-        """Stop copying. With `waits`, first copy the last checkpoint of a run that is ending."""
+        """Stop updating the backup. If `waits` is true, first copy the run's final checkpoint."""
         self._leave_s = time.monotonic() + GRACE_S
         try:
             if waits:

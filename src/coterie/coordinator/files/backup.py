@@ -33,7 +33,7 @@ POLL_S = 0.1
 
 
 class BackupProvider:
-    """Responds in the broker's threads, and logs only in the thread that calls `tick`."""
+    """Serves the run's files to the backup machine. Only `tick` and `finish` write to the log."""
 
     def __init__(self, job: Job, run_folder: Path, log: events.Log) -> None:
         self._job, self._folder, self._log, self._name = job, run_folder, log, str(job.backup_on)
@@ -59,7 +59,7 @@ class BackupProvider:
             broker.provide(service, functools.partial(self._respond, handler))
 
     def tick(self, logged_round: float = math.inf, is_ending: bool = False) -> None:
-        """Log news while the run trains. The log has the samples up to `logged_round`."""
+        """Log new backups and problems. Checkpoints after `logged_round` are not offered yet."""
         self._logged_round, now_s = logged_round, time.monotonic()
         self._began_s = self._began_s or now_s
         if is_ending and self._phase == "training":
@@ -156,7 +156,7 @@ class BackupProvider:
         return ""
 
     def _list_run(self) -> BackupListing:
-        """List links to the files, because the run may delete them during the transfer."""
+        """List the files to back up. Hard links preserve them if the checkpoint is deleted."""
         files, outgoing = self._run_files(), self._folder / OUTGOING
         version = self._version(files)
         shutil.rmtree(outgoing, ignore_errors=True)

@@ -34,7 +34,7 @@ _LOGGER = logging.getLogger("coterie.fetch")
 
 
 class FetchBroker(Endpoint):
-    """Accepts the agents that the control channel admits, on the same port."""
+    """Serves samples and files to admitted agents, through the run's port."""
 
     def __init__(
         self, forwarder: PortForwarder, keys: CoordinatorKeys, admission: Admission

@@ -42,7 +42,7 @@ class _Request:
 
 
 class FetchClient(Endpoint):
-    """A connection to a run's `FetchBroker`. Any thread may use it.
+    """A thread-safe client that requests samples and files from the coordinator.
 
     Requests are sent again after a lost connection, so a handler may receive one twice.
     """

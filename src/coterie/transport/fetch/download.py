@@ -43,7 +43,7 @@ class _Block(NamedTuple):
 
 @dataclass(frozen=True)
 class Download:
-    """Where files come from and go to, and how messages describe them."""
+    """A resumable, verified download of files from the run into a folder."""
 
     request_block: Callable[[bytes], Future[bytes]]
     folder: Path
@@ -53,7 +53,7 @@ class Download:
     shows_progress: bool = True
 
     def run(self, listing: Listing) -> None:
-        """Complete the folder. Raise FetchError if the run fails, and JobError if the disk does."""
+        """Download the missing files. Raise JobError on a disk error, or else FetchError."""
         try:
             (self.folder / PARTIAL_FOLDER).mkdir(parents=True, exist_ok=True)
             names = [name for name in listing if _content(self.folder / name) != listing[name]]

@@ -75,7 +75,7 @@ def read_block(path: Path, index: int, num_bytes: int) -> bytes:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Give a file a second name, or copy it where the file system does not allow that."""
+    """Create a hard link to a file, or copy it if the file system does not allow that."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with atomic_write(target) as partial:
         try:

@@ -58,7 +58,7 @@ class ModelListing(Message, frozen=True):
 
 
 class BackupReport(Message, frozen=True):
-    """What the backup machine has. It sends this every second."""
+    """The state of the backup, which the backup machine regularly sends to the run."""
 
     version: str = ""  # of the copy
     step: int = 0
@@ -69,7 +69,7 @@ class BackupReport(Message, frozen=True):
 
 
 class BackupStatus(Message, frozen=True):
-    """What the run has to copy."""
+    """The run's response to a `BackupReport`, with the newest version of its files."""
 
     version: str  # "" before the first checkpoint
     run_id: Annotated[str, Field(pattern=r"^[0-9a-f]{6}$")]

@@ -74,12 +74,12 @@ class CodeBook:
         return self.num_failures >= MAX_FAILURES
 
     def issue(self, expires_s: float) -> Code:
-        """Make a new code the valid one."""
+        """Create a new invitation code that is valid until `expires_s`."""
         self.current, self.expires_s = Code.draw(self.by_number), expires_s
         return self.current
 
     def retire(self, reason: str) -> None:
-        """Refuse the valid code from now on."""
+        """Invalidate the current invitation code, and record the reason."""
         if self.current is not None:
             self.retired = dict([*self.retired.items(), (self.current, reason)][-MAX_REMEMBERED:])
             self.current = None

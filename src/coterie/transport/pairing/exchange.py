@@ -102,7 +102,7 @@ class Session:
         self._connection, self._is_run = connection, is_run
 
     def start(self, password: str) -> str:
-        """Return this side's public SPAKE2 element."""
+        """Start the key exchange, and return the public SPAKE2 message for the peer."""
         from spake2 import SPAKE2_A, SPAKE2_B
 
         side = SPAKE2_B if self._is_run else SPAKE2_A
@@ -110,7 +110,7 @@ class Session:
         return str(self._spake.start().hex())
 
     def finish(self, element: str) -> None:
-        """Derive the session key from the other side's element."""
+        """Derive the encryption key from the peer's public SPAKE2 message."""
         from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
         try:

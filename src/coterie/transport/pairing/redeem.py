@@ -40,7 +40,7 @@ def redeem(code: Code, endpoints: Iterable[str], request: Request) -> tuple[str,
 
 
 def discover_and_redeem(code: Code, request: Request, search_s: float) -> tuple[str, Grant]:
-    """Redeem a code at the runs that advertise its number."""
+    """Find the run on the local network, and exchange an invitation code for its join key."""
     with closing(Browser()) as browser:
         if not browser.is_active:
             raise JoinError(

@@ -23,7 +23,7 @@ ShowState = Callable[[InvitationState, bool], object]  # also told whether the r
 
 
 class PairingServer:
-    """Must be created before the run opens its port, and started once the run has its keys."""
+    """Serves invitation codes. Create it before the run listens, and start it once keys exist."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server((LOOPBACK, 0))

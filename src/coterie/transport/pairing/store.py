@@ -32,7 +32,7 @@ class StoredPairing(Pairing):
 
 
 class RedeemedCode(BaseModel):
-    """What a code was exchanged for, so that this machine can join the same run again."""
+    """The address and join key that an invitation code gave, stored for rejoining the run."""
 
     endpoint: str
     key: str = Field(repr=False)
