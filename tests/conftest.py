@@ -185,6 +185,12 @@ class Desk:
         told = [e for e in self.events(run) if e["kind"] == "agent" and e["member"] == name]
         return psutil.Process([e["pid"] for e in told if "pid" in e][-1])
 
+    def coordinator(self) -> psutil.Process:
+        """Return the process of the coordinator."""
+        return next(
+            p for p in self.processes() if "coterie.launch.coordinator_process" in p.cmdline()
+        )
+
     def processes(self) -> list[psutil.Process]:
         """Those alive whose command line mentions this desk."""
         found = []

@@ -112,7 +112,11 @@ class Running:
 
     def coordinator(self) -> int:
         told = [e["pid"] for e in self.of("coordinator")]
-        return told[-1] if told else psutil.Process(self.pid("agent-0")).ppid()
+        if told:
+            return told[-1]
+        command = psutil.Process(self.pid("agent-0")).parent().parent()
+        module = "coterie.launch.coordinator_process"
+        return next(child.pid for child in command.children() if module in child.cmdline())
 
     def work_times(self, member: str) -> list[float]:
         return [e["time_s"] for e in self.of("work") if e["member"] == member]

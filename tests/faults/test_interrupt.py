@@ -72,8 +72,7 @@ def test_sigterm_to_every_process_saves_all_that_was_trained(desk: Any) -> None:
     keys = {"until": {"minutes": 5}, "checkpoint_every_s": 1e6, "strategy": "parameter-server"}
     command = desk.start("train", desk.job(agents=2, **keys), "--json", "--runs", desk.runs)
     desk.await_event(lambda event: event["kind"] == "epoch")
-    (coordinator,) = psutil.Process(command.pid).children()
-    for process in (*coordinator.children(), coordinator, command):
+    for process in (*reversed(psutil.Process(command.pid).children(recursive=True)), command):
         process.terminate()
     assert desk.finish(command).code == 130
     last = {event["kind"]: event for event in desk.events()}

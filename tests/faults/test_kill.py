@@ -61,7 +61,7 @@ def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     job = desk.job(until={"minutes": 5}, checkpoint_every_s=0.2)
     process = desk.start("train", job, "--json", "--runs", desk.runs)
     saved = desk.await_event(lambda event: event["kind"] == "checkpoint")
-    coordinator, after = desk.agent("agent-0").parent(), saved["seq"]
+    coordinator, after = desk.coordinator(), saved["seq"]
     for _ in range(MAX_RESTARTS):
         coordinator.kill()
         found = desk.await_event(

@@ -94,7 +94,7 @@ def test_members_keep_working_when_server_and_coordinator_are_replaced(
         for host in (EARLY, LATE):
             run.await_work(host, -1)
         server = next(e["pid"] for e in desk.events() if e["kind"] == "server")
-        victims = {"server": psutil.Process(server), "coordinator": desk.agent("agent-0").parent()}
+        victims = {"server": psutil.Process(server), "coordinator": desk.coordinator()}
         for kind, victim in victims.items():
             before = desk.events()[-1]["seq"]
             victim.kill()

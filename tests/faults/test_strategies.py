@@ -39,7 +39,7 @@ class Run:
         job = desk.job(**JOB, strategy=strategy)
         self.process = desk.start("train", job, "--json", "--runs", desk.runs)
         self.await_event(0, kind="committed")
-        self.coordinator_pid = desk.agent("agent-0").ppid()
+        self.coordinator_pid = desk.coordinator().pid
 
     @property
     def last(self) -> int:
@@ -129,7 +129,7 @@ def test_an_asynchronous_run_survives_the_loss_of_members_server_and_coordinator
         server_pid = [e["pid"] for e in desk.events() if e["kind"] == "server" and "pid" in e][-1]
         before = run.last
         if with_coordinator:
-            desk.agent("agent-0").parent().kill()
+            desk.coordinator().kill()
         psutil.Process(server_pid).send_signal(
             signal.SIGKILL if with_coordinator else signal.SIGSTOP
         )

@@ -88,7 +88,7 @@ class Run:
         """The newest coordinator process."""
         told = [e["pid"] for e in self.desk.events() if e["kind"] == "coordinator"]
         found = [psutil.Process(pid) for pid in told[-1:]]
-        return found[0] if found else self.desk.agent("agent-0").parent()
+        return found[0] if found else self.desk.coordinator()
 
     def assert_whole(self) -> None:
         """Check that all members are present and no sample was lost or repeated."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import textwrap
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -31,6 +32,7 @@ from coterie.cli.train import (
     run_job,
 )
 from coterie.errors import JobError
+from coterie.launch.early_imports import fork_server
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import printable
 
@@ -140,6 +142,12 @@ class FinetuneOptions(LearnOptions):
         given = {key: value for key, value in optional.items() if value is not None}
         return {"model": model, "train": data.as_posix(), "lora": rank, **given}
 
+    @property
+    def forks_agents(self) -> bool:
+        """Whether the options already show that local agent processes will hold the whole model."""
+        has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
+        return has_processes and not (self.dry_run or self.stages or self.bits)
+
     def overrides(self) -> list[str]:
         """Return the options outside the `task` section as `key=value` overrides.
 
@@ -188,7 +196,8 @@ def finetune(
         coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
         coterie finetune models/base faq.csv --full --epochs 2
     """
-    with command_output(as_json) as write_output:
+    imports = fork_server("language_model") if options.forks_agents else nullcontext()
+    with command_output(as_json) as write_output, imports:
         from coterie.config.job import load_job
 
         prepared = _prepare(model, data, options)

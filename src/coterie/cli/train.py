@@ -39,6 +39,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
+from coterie.launch.early_imports import fork_server, fork_server_for
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.event_text import Event, EventCallback
@@ -279,11 +280,13 @@ def run_job(
 
     After a successful run, `finish` receives its folder and returns more fields for the summary.
     """
-    from coterie.launch.choose_trainer import launch
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
-    with screen as on_screen, _showing_how_to_join(job, invites, on_screen, write_output) as show:
-        result = launch(job, runs=runs, resume=resume_path, show=show)
+    with fork_server_for(job):
+        from coterie.launch.choose_trainer import launch
+
+        with screen as shown, _showing_how_to_join(job, invites, shown, write_output) as show:
+            result = launch(job, runs=runs, resume=resume_path, show=show)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
@@ -395,7 +398,9 @@ def run(
 
         coterie run --agents 4 train.py --epochs 10
     """
-    with command_output(as_json) as write_output:
+    has_agents = not options.alone and options.agents != 0
+    imports = fork_server("script", Path(words[0])) if has_agents else nullcontext()
+    with command_output(as_json) as write_output, imports:
         from coterie.launch.choose_trainer import script_job
 
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]

@@ -48,6 +48,11 @@ class AgentSupervisor(ABC):
     def close(self) -> None:
         """End all agents."""
 
+    @property
+    def restart_after_s(self) -> float:
+        """The default delay before an agent is restarted, during which the others recover."""
+        return 1.0
+
     def active_agents(self) -> set[str]:
         """Return the agents known to have used CPU time since the last call."""
         return set()

@@ -24,6 +24,7 @@ from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
+from coterie.launch.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.result import RunResult
 from coterie.launch.split_choice import is_split
 from coterie.machine.memory_limit import limit_environment
@@ -77,7 +78,9 @@ def launch(
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
         if not (has_shards or is_in_process(job)):
-            return supervise_run(run_folder, resume, trackers.watching(show))
+            with fork_server_for(job) as server:
+                return supervise_run(run_folder, resume, trackers.watching(show), server)
+        stop_fork_server()
         import_torch()
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
         train = _run_split if has_shards else train

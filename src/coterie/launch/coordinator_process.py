@@ -31,6 +31,7 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
+from coterie.engines.processes.fork_client import ForkServer
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
@@ -74,6 +75,7 @@ class CoordinatorProcess:
         resume: LoadedCheckpoint | None,
         past_events: Iterable[Event] = (),
         after_model_loss: bool = False,
+        fork_server: ForkServer | None = None,
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
         self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
@@ -84,7 +86,7 @@ class CoordinatorProcess:
         endpoint = self._control_server.endpoint
         self._recorder = RunRecorder(run_folder, self.job)
         self._agents = create_agents(
-            self.job, run_folder, endpoint, launcher_pid, self._recorder.log
+            self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         resume_state = ResumeState(resume.files, resume.meta) if resume else None
         self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
@@ -92,7 +94,9 @@ class CoordinatorProcess:
         self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
         self.coordinator.run.source_files = _read_code(self.job)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
-        self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
+        self._parameter_server = ServerProcess(
+            run_folder, endpoint, launcher_pid, fork_server=fork_server
+        )
         self._data_source = DataSourceProcess(run_folder)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
@@ -213,7 +217,7 @@ class CoordinatorProcess:
     def _handle_exits(self) -> None:
         self._maintain_server()
         drill = self.job.drill
-        restart_after_s = drill.restart_after_s if drill else 1.0
+        restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
         for name, reason, num_starts, log in self._agents.reap(time.monotonic(), restart_after_s):
             if not self.coordinator.run.has_begun and num_starts > 1:
                 self.coordinator.run.fail(
@@ -366,12 +370,17 @@ def create_coordinator(
 
 
 def create_agents(
-    job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log: events.Log
+    job: Job,
+    run_folder: Path,
+    endpoint: str,
+    launcher_pid: int,
+    log: events.Log,
+    fork_server: ForkServer | None = None,
 ) -> AgentSupervisor:
     """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
         return RayAgents(run_folder, endpoint, log)
-    return LocalAgents(job, run_folder, endpoint, launcher_pid)
+    return LocalAgents(job, run_folder, endpoint, launcher_pid, fork_server=fork_server)
 
 
 def name_script_logs(job: Job, run_folder: Path) -> str:
@@ -399,7 +408,13 @@ def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: 
     return event
 
 
-def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
+def main(
+    run_folder: str,
+    launcher_pid: str,
+    resume: str = "",
+    restart_mode: str = "",
+    fork_server: str = "",
+) -> int:
     """Run the coordinator of a run, and return its exit code.
 
     `restart_mode` is "take over" after another coordinator has died. It is "restart" after all
@@ -418,6 +433,7 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
             start_checkpoint,
             past_events,
             after_model_loss=restart_mode == "restart",
+            fork_server=ForkServer.from_argument(fork_server) if fork_server else None,
         )
         process.skipped_warning = skipped_warning
         process.watch_launcher(int(launcher_pid))

@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import IO, Any
 
+from coterie.engines.processes.fork_client import ForkServer
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.run_keys import remove_keys
@@ -33,12 +34,17 @@ STOP_SIGNALS: tuple[int, ...] = (
 NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
 
 
-def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) -> RunResult:
+def supervise_run(
+    run_folder: Path,
+    resume: Path | None,
+    show: EventCallback,
+    fork_server: ForkServer | None = None,
+) -> RunResult:
     """Start the coordinator of a run and show the run's events until it ends."""
     events_file = run_folder / EVENTS_FILE
     num_seen, summary = count_events(events_file), dict[str, Any]()
     has_decided = False  # before a first decision, agents hold nothing that could be lost
-    coordinator = _CoordinatorSupervisor(run_folder, resume)
+    coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server)
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
         while True:
             for event in follow(events_file, until=lambda: coordinator.popen.poll() is not None):
@@ -73,7 +79,10 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
 class _CoordinatorSupervisor:
     """Starts, restarts and stops the coordinator's process."""
 
-    def __init__(self, run_folder: Path, resume: Path | None) -> None:
+    def __init__(
+        self, run_folder: Path, resume: Path | None, fork_server: ForkServer | None = None
+    ) -> None:
+        self._fork_server = fork_server
         self._run_folder, self._resume = run_folder, resume
         self._remaining_signals = iter(STOP_SIGNALS)
         self.is_stop_requested = False
@@ -84,13 +93,17 @@ class _CoordinatorSupervisor:
         command = [sys.executable, "-m", "coterie.launch.coordinator_process"]
         command += [str(self._run_folder), str(os.getpid())]
         command += ["" if resume is None else str(resume), restart_mode]
+        descriptors = descriptors_to_inherit(self._run_folder)
+        if self._fork_server is not None:
+            command.append(self._fork_server.argument)
+            descriptors += (self._fork_server.requests.fileno(),)
         popen = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             start_new_session=True,
             creationflags=NEW_PROCESS_GROUP,
-            pass_fds=descriptors_to_inherit(self._run_folder),
+            pass_fds=descriptors,
         )
         assert popen.stderr is not None
         self._output_lines: list[str] = []

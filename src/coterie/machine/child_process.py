@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol
 
 import psutil
 
@@ -16,6 +16,7 @@ from coterie.machine.parent_process import is_alive
 EXIT_DONE, EXIT_INTERRUPTED = 0, 130  # others are in coterie.errors
 EXIT_MODEL_LOST = 3  # of a coordinator whose run goes on from a checkpoint, or from its start
 EXIT_UNKNOWN = 256  # no process ends with it: it stands for an exit that nobody waited for
+NO_PID = 0  # no process has this number
 MAX_RESTARTS = 3  # in a row, each soon after a start
 STABLE_AFTER_S = 30.0  # a process that ran for longer did not fail to start
 POLL_S = 0.01
@@ -42,7 +43,15 @@ class AdoptedProcess:
             time.sleep(POLL_S)
 
 
-ProcessHandle = subprocess.Popen[bytes] | AdoptedProcess
+class ProcessHandle(Protocol):
+    """The part of `subprocess.Popen` that adopted and forked processes also have."""
+
+    @property
+    def pid(self) -> int: ...
+
+    def poll(self) -> int | None: ...
+
+    def kill(self) -> None: ...
 
 
 def kill_and_wait(process: ProcessHandle) -> None:

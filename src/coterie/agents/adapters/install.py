@@ -29,7 +29,7 @@ PATCHES: tuple[tuple[str, str], ...] = (
 @contextmanager
 def adapters_installed(me: GroupAgent, path: Path, num_ranks: int) -> Iterator[AdaptedScript]:
     """Connect this thread's script to `me`, through `coterie.join()` or through an adapter."""
-    _watch_imports()
+    watch_imports()
     script = AdaptedScript(me)
     script_token, agent_token = current_script.set(script), current_agent.set(script.join)
     try:
@@ -59,7 +59,8 @@ def _guarded(
 
 
 @functools.cache
-def _watch_imports() -> None:
+def watch_imports() -> None:
+    """Patch each supported library as soon as it is imported."""
     for module, function in PATCHES:
         after_import(module, functools.partial(_patch, function))
     for module in unsupported.ENTRY_POINTS:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import subprocess
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,9 +16,16 @@ import psutil
 from coterie.config.job import Job
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.processes.activity import ActivityMonitor
+from coterie.engines.processes.fork_client import (
+    ForkedProcess,
+    ForkServer,
+    ModuleCommand,
+    agent_environment,
+)
 from coterie.errors import EXIT_REFUSED
 from coterie.machine.child_process import (
     EXIT_DONE,
+    NO_PID,
     AdoptedProcess,
     ProcessHandle,
     RestartCounter,
@@ -41,11 +46,10 @@ from coterie.machine.throttle import (
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.messages import SERVER
 
-# torch looks up the name of each address that it connects to; a slow DNS would delay each group.
-FAST_DNS_ENV = {"RES_OPTIONS": "timeout:1 attempts:1"}
-NO_PID = 0  # no process has this number
 LOWEST_PRIORITY = 19  # the nice value of a spare until it is needed
 CAP_SYS_NICE = 23  # a bit of the Linux capability mask
+
+StartedProcess = subprocess.Popen[bytes] | ForkedProcess
 
 
 def local_agent_names(job: Job) -> list[str]:
@@ -88,9 +92,16 @@ class LocalAgents(AgentSupervisor):
     endpoint: str
     launcher_pid: int
     processes: dict[str, AgentProcess] = field(default_factory=dict)
-    spares: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    spares: list[StartedProcess] = field(default_factory=list)
     gpus: tuple[str, ...] = field(default_factory=visible_gpus)
     activity: ActivityMonitor = field(default_factory=ActivityMonitor)
+    fork_server: ForkServer | None = None
+    known_spare_pids: set[int] = field(default_factory=set)
+
+    @property
+    def restart_after_s(self) -> float:
+        # A forked agent imports nothing, so it does not slow down the others' recovery.
+        return 0.0 if self.fork_server else super().restart_after_s
 
     def start(self) -> None:
         for name, throttle in self._choose_throttles().items():
@@ -128,7 +139,7 @@ class LocalAgents(AgentSupervisor):
             return {}
         return {VISIBLE_GPUS_VARIABLE: self.gpus[index % len(self.gpus)]}
 
-    def _start_agent(self, name: str, throttle: Throttle | None) -> subprocess.Popen[bytes]:
+    def _start_agent(self, name: str, throttle: Throttle | None) -> StartedProcess:
         beside_option = f"{self.launcher_pid}@{_duty_cycle(throttle).fraction}"
         arguments = ["join", self.endpoint, "--name", name, "--beside", beside_option]
         gpu_env = self._gpu_environment(local_agent_names(self.job).index(name))
@@ -136,15 +147,12 @@ class LocalAgents(AgentSupervisor):
 
     def _start_command(
         self, log_name: str, arguments: Sequence[str], stdin: int, extra_env: Mapping[str, str]
-    ) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "coterie.cli", *arguments]
+    ) -> StartedProcess:
+        command = ["coterie.cli", *arguments]
         command += ["--key", str(self.run_folder / OWN_KEY_FILE)]
         command += ["--root", self.job.root, "--threads", str(self._num_threads())]
-        with self._log_path(log_name).open("ab") as log:
-            # With one hash seed, a set of labels or words has the same order on every agent.
-            env = {"PYTHONHASHSEED": "0", **os.environ, **FAST_DNS_ENV, **extra_env}
-            env |= limit_environment(self.job.agents.memory)
-            return subprocess.Popen(command, env=env, stdin=stdin, stdout=log, stderr=log)
+        env = {**agent_environment(), **extra_env, **limit_environment(self.job.agents.memory)}
+        return ModuleCommand(command, env, self._log_path(log_name)).start(self.fork_server, stdin)
 
     def _log_path(self, name: str) -> Path:
         return self.run_folder / f"{name}.log"
@@ -159,10 +167,13 @@ class LocalAgents(AgentSupervisor):
             spare = self._start_command(
                 "spare", arguments, subprocess.PIPE, self._gpu_environment(index)
             )
+            self.spares.append(spare)
+        pids = {spare.pid for spare in self.spares} - {NO_PID}  # A forked one gets its ID later.
+        for pid in pids - self.known_spare_pids:
             if can_raise_priority():
                 with suppress(psutil.Error):
-                    psutil.Process(spare.pid).nice(LOWEST_PRIORITY)
-            self.spares.append(spare)
+                    psutil.Process(pid).nice(LOWEST_PRIORITY)
+        self.known_spare_pids = pids
 
     def apply_throttle(self, name: str) -> None:
         """Throttle an agent. This is called after it has imported its modules."""
@@ -171,8 +182,11 @@ class LocalAgents(AgentSupervisor):
             process.throttle.apply(process.popen.pid)
 
     def active_agents(self) -> set[str]:
-        pids = {name: process.popen.pid for name, process in self.processes.items()}
-        return {name for name, pid in pids.items() if self.activity.has_computed(pid)}
+        pids = {
+            name: _busy_pid(each.popen, self.fork_server) for name, each in self.processes.items()
+        }
+        active_pids = set(filter(self.activity.has_computed, set(pids.values())))
+        return {name for name, pid in pids.items() if pid in active_pids}
 
     def kill(self, name: str) -> None:
         if name in self.processes:
@@ -194,7 +208,7 @@ class LocalAgents(AgentSupervisor):
                 process.popen, process.restart_at_s = started, None
                 process.starts.record_start(time.monotonic())
 
-    def _activate_spare(self, process: AgentProcess) -> subprocess.Popen[bytes] | None:
+    def _activate_spare(self, process: AgentProcess) -> StartedProcess | None:
         """Give the name of an agent that died to a spare, if there is one."""
         line = json.dumps([process.name, _duty_cycle(process.throttle).fraction])
         while self.spares:
@@ -220,6 +234,12 @@ class LocalAgents(AgentSupervisor):
                 process.throttle.close()
 
 
+def _busy_pid(process: ProcessHandle, server: ForkServer | None) -> int:
+    """Return a process's ID, or that of the fork server while it imports for that process."""
+    is_awaited = process.pid == NO_PID and process.poll() is None
+    return server.pid if server and is_awaited else process.pid
+
+
 def _command_line(pid: int) -> list[str]:
     """Return a process's command line, or [] if it has ended or belongs to another user."""
     try:
@@ -242,17 +262,18 @@ class ServerProcess:
     popen: ProcessHandle | None = None  # None before the start and after the end
     starts: RestartCounter = field(default_factory=lambda: RestartCounter(0.0, num_starts=0))
     activity: ActivityMonitor = field(default_factory=ActivityMonitor)
+    fork_server: ForkServer | None = None
 
     def start(self) -> None:
         """Start the server, which reports its address over the control channel."""
         self.starts.record_start(time.monotonic())
-        command = [sys.executable, "-m", "coterie.agents.server_process", self.endpoint]
+        command = ["coterie.agents.server_process", self.endpoint]
         command += [str(self.run_folder / OWN_KEY_FILE), str(self.launcher_pid)]
-        with (self.run_folder / f"{SERVER}.log").open("ab") as log:
-            env = {**os.environ, "OMP_NUM_THREADS": "1"}
-            self.popen = subprocess.Popen(
-                command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        env, log = (
+            {**agent_environment(), "OMP_NUM_THREADS": "1"},
+            self.run_folder / f"{SERVER}.log",
+        )
+        self.popen = ModuleCommand(command, env, log).start(self.fork_server)
 
     def adopt(self, pid: int) -> None:
         """Take over the server that an earlier coordinator started."""
@@ -260,7 +281,9 @@ class ServerProcess:
 
     def is_active(self) -> bool:
         """Return whether the server has used CPU time since the last call."""
-        return self.popen is not None and self.activity.has_computed(self.popen.pid)
+        return self.popen is not None and self.activity.has_computed(
+            _busy_pid(self.popen, self.fork_server)
+        )
 
     def take_exit_code(self) -> int | None:
         """Return the exit code once after the server has ended, and otherwise None."""

@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 import coterie
-from coterie.engines.processes.local_processes import FAST_DNS_ENV
+from coterie.engines.processes.fork_client import FAST_DNS_ENV
 from coterie.errors import JoinError
 from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line
 from coterie.transport.control.keys import JoinKey

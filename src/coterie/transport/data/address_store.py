@@ -6,6 +6,7 @@ the coordinator gives only to admitted agents. torch's TCPStore would respond to
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from datetime import timedelta
@@ -26,11 +27,15 @@ LOST_STATES = (Handshake.DISCONNECTED, Handshake.KEY_REFUSED, Handshake.WRONG_LI
 # A machine that is cut off is noticed by its silence.
 PING_MS, SILENCE_MS = 15_000, 60_000
 
-# All stores share one context. It is never terminated, which would block while one is in use.
-_CONTEXT = zmq.Context()
-_CONTEXT.set(zmq.MAX_SOCKETS, _CONTEXT.get(zmq.SOCKET_LIMIT))
-
 Request = tuple[bytes, bytes, list[bytes]]  # its number, the operation and its arguments
+
+
+@functools.cache
+def _context() -> zmq.Context[zmq.Socket[bytes]]:
+    """Create the context of all stores on first use, so that forked agents do not share one."""
+    context = zmq.Context()  # It is never terminated, which would block while a store is in use.
+    context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
+    return context
 
 
 class AddressStoreServer:
@@ -46,7 +51,7 @@ class AddressStoreServer:
         public_key, secret_key = zmq.curve_keypair()
         self._values: dict[bytes, bytes] = {}
         self._waiting: dict[bytes, Request] = {}  # by client, each has one open request
-        self._socket = _configure(_CONTEXT.socket(zmq.ROUTER))
+        self._socket = _configure(_context().socket(zmq.ROUTER))
         self._socket.curve_server = True  # it never sends its public key: clients have to know it
         self._socket.curve_secretkey = secret_key
         self._socket.ipv6 = ":" in address
@@ -108,7 +113,7 @@ class AddressStore(Store):
         if not is_key(key := bytes.fromhex(hex_key)):
             raise ValueError(f"{address!r:.80} is not a store's address of the form host:port#key.")
         self._timeout, self._lock, self._num_requests = timeout, threading.Lock(), 0
-        self._socket = _configure(_CONTEXT.socket(zmq.DEALER))
+        self._socket = _configure(_context().socket(zmq.DEALER))
         self._socket.curve_serverkey = key
         self._socket.curve_publickey, self._socket.curve_secretkey = zmq.curve_keypair()
         self._handshakes = HandshakeMonitor(self._socket)
