@@ -48,6 +48,11 @@ def count_positions(spans: Sequence[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
+def count_steps(num_samples: int, batch: int) -> int:
+    """Return the number of batches that some samples fill, including a partial one."""
+    return -(-num_samples // batch)
+
+
 def split_spans(spans: Sequence[Span], num: int) -> tuple[tuple[Span, ...], tuple[Span, ...]]:
     """Split spans after their first `num` positions, and return both parts.
 
@@ -308,6 +313,18 @@ def cut_block(
         )
         rounds.append(cut_round(taken, shares, batch, min_samples))
     return tuple(rounds)
+
+
+def cut_timed_block(
+    spans: Sequence[Span], shares: Mapping[str, int], steps_per_sync: int
+) -> tuple[dict[str, Lease], ...]:
+    """Split a block of timed rounds. The first one holds all samples, and passes on what is left.
+
+    >>> [leases["a"].spans for leases in cut_timed_block([(0, 16)], {"a": 3, "b": 1}, 2)]
+    [((0, 12),), ()]
+    """
+    num_rounds = count_steps(count_positions(spans), steps_per_sync * sum(shares.values()))
+    return cut_round(spans, shares), *[cut_round((), shares)] * (num_rounds - 1)
 
 
 def _cut_batches(

@@ -134,6 +134,9 @@ class World:
     learned: tuple[EfficiencyEstimate, ...] = ()
     cut_off: tuple[tuple[str, str], ...] = ()  # pairs that cannot connect, in one direction or both
     use_all: bool = False  # whether no device may be left out for speed
+    fluctuation: float = 0.0  # relative standard deviation of an agent's time for a round
+    time_factors: tuple[tuple[str, float], ...] = ()  # measured over predicted, by kind of round
+    allows_timed: bool = True  # whether the job can use rounds that end by the clock
 
     @cached_property
     def min_spare_bytes(self) -> float:
@@ -195,6 +198,7 @@ class Option:
     survival: float  # probability that no agent is lost within a round, 0..1
     refused: str = ""  # why it is impossible; empty if it is possible
     hidden_s: float = 0.0  # part of the synchronisation that overlaps with computation
+    waiting_s: float = 0.0  # part of the round in which agents wait because speeds fluctuate
 
     @property
     def throughput_per_s(self) -> float:

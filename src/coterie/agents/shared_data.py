@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, JobError, quoted
+from coterie.leases import Lease
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.resources import memory_available_bytes
 from coterie.tasks.sharing.cache import RemoteBatch, SampleCache
@@ -25,6 +27,7 @@ from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 Execute = Callable[[Any], Any]
 DEFAULT_CACHE_BYTES = 1 << 30
 DEFAULT_MEMORY_FRACTION = 0.1
+NUM_KEPT_BLOCKS = 4  # more than the coordinator issues in advance
 NUM_SPREAD = 64  # indices that estimate how often a task reads each of its datasets
 
 
@@ -76,6 +79,7 @@ class DataFeed:
         self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))
         self._learner: ModelLearner | None = None
         self._spread: list[RemoteBatch] = []
+        self._blocks: deque[Block] = deque(maxlen=NUM_KEPT_BLOCKS)
         self._stop: Stop | None = None
         self._is_loading = False  # whether the source is still reading its data
         client.inbox.observe = self._observe
@@ -96,6 +100,8 @@ class DataFeed:
                 return value, is_complete, max(0.0, seconds - self._cache.waited_s + before_s)
             case effects.PrefetchLeases(learner):
                 return self._start(learner)
+            case effects.ReviseLease(block, lease):
+                return self._cache.plan(self._revised_batches(block, lease), replaces=True)
             case effects.AwaitSamples(indices):
                 return self._await(indices)
             case effects.SendMessage(StepProfile() | RoundReport() as message) if self._spread:
@@ -121,6 +127,7 @@ class DataFeed:
         if isinstance(message, Stop):
             self._stop = message
         elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:
+            self._blocks.append(message)
             self._cache.plan(self._leased_batches(self._learner, message))
 
     def _leased_batches(self, learner: ModelLearner, block: Block) -> Iterator[RemoteBatch]:
@@ -128,6 +135,14 @@ class DataFeed:
         for lease in (leases[self._name] for leases in block.rounds if self._name in leases):
             for indices in order.batches(block.data_epoch, lease):
                 yield from self._locate(indices)
+
+    def _revised_batches(self, block: Block, lease: Lease) -> Iterator[RemoteBatch]:
+        assert self._learner is not None
+        for indices in self._learner.sample_order.batches(block.data_epoch, lease):
+            yield from self._locate(indices)
+        for later in self._blocks.copy():
+            if (later.term, later.first_round) > (block.term, block.first_round):
+                yield from self._leased_batches(self._learner, later)
 
     def _await(self, indices: Sequence[int]) -> None:
         def check() -> None:

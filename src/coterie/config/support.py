@@ -582,6 +582,7 @@ _DETERMINISTIC = _group(
     Restriction("noise", "secret noise", "It differs in every run.", _OTHER_STRATEGY),
 )
 
+_FIXED_ROUNDS = "Replace `Timed` with `Every`."
 _OPTIMIZERS = (
     _group(
         "closure",
@@ -603,6 +604,41 @@ _OPTIMIZERS = (
             "DyLU, asynchronous strategies, quorums, fast-link groups or pipelines",
             "Every agent has to pass through the same steps exactly once.",
             "Choose a strategy such as `all-reduce` or `local-sgd(8)`.",
+        ),
+    )
+    + _group(
+        "timed",
+        "Strategies with `Timed`",
+        lambda job: False,
+        Restriction(
+            "script",
+            "scripts",
+            "A script's own schedules and counters need the same steps on every agent.",
+            _FIXED_ROUNDS,
+        ),
+        Restriction(
+            "hooks",
+            "Lightning modules",
+            "Their hooks and schedules need the same steps on every agent.",
+            _FIXED_ROUNDS,
+        ),
+        Restriction(
+            "stream",
+            "datasets that can only be read in order",
+            "An agent could not go back to take over samples of another one.",
+            _FIXED_ROUNDS,
+        ),
+        Restriction(
+            "place",
+            "tasks that are placed on some of the agents",
+            "Every agent must be able to train on every sample.",
+            _FIXED_ROUNDS,
+        ),
+        Restriction(
+            "falling-rate",
+            "optimizers whose learning rate falls by itself",
+            "Their later steps cannot correct a result that arrives late.",
+            _FIXED_ROUNDS,
         ),
     )
     + _group(

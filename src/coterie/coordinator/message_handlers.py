@@ -18,6 +18,7 @@ from coterie.coordinator.admission import (
     handle_refused,
 )
 from coterie.coordinator.decisions.measurements import record_report
+from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_best_chunk,
@@ -239,6 +240,7 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     progress.edits_gradients |= report.edits_gradients
     progress.commit_reports([report])
     log_final(run)  # must come first, since the report belongs to the current epoch
+    record_fluctuation(run, name, report)
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
         _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))

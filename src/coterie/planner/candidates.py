@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import lru_cache
 from itertools import islice
 
-from coterie.planner.cost.goodput import solo_samples_per_s
+from coterie.planner.cost.goodput import ideal_samples_per_s, solo_samples_per_s
 from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
@@ -23,7 +23,7 @@ from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Islands
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import DyLU, Every
+from coterie.sync.transforms import DyLU, Every, Timed
 from coterie.world import Link, World
 
 MAX_LOCAL_STEPS = 512  # the efficiency priors were not measured beyond this
@@ -32,6 +32,10 @@ MIN_STREAMING_STEPS = 16
 UNEQUAL_SPEED_RATIO = 2.0  # DyLU is offered above this ratio of fastest to slowest
 MIN_SERVER_GAIN_S = 0.1  # per synchronisation
 MIN_GOSSIP_MEMBERS = 16  # from here on, gossip is much cheaper than an all-reduce
+MIN_FLUCTUATION = 0.01  # from which timed rounds are offered
+MIN_TIMED_STEPS = 4  # Fewer steps are too coarse to follow a change of speed.
+MAX_TIMED_ROUND_S = 3.0  # A stop or a new agent has to wait for a block of several rounds.
+MIN_TIMED_SHARE = 4  # Smaller batches cannot be divided evenly at the end of a block.
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
 LOW_MOMENTUM, HIGH_MOMENTUM = Outer(0.7, 0.5, nesterov=True), Outer(0.7, 0.9, nesterov=True)
@@ -74,13 +78,30 @@ def has_equal_steps(strategy: Strategy) -> bool:
 
 
 def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:
-    return _all_strategies(
+    fixed = _all_strategies(
         step_counts,
         _has_unequal_speeds(world),
         is_large=len(world.devices) >= MIN_GOSSIP_MEMBERS,
         groups=find_fast_link_groups(world),
         needs_server=bool(world.cut_off) or _server_saves_time(world),
     )
+    return fixed + _timed_strategies(_timed_step_counts(world, step_counts))
+
+
+def _timed_step_counts(world: World, step_counts: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the lengths of timed rounds to consider. An epoch needs several such rounds."""
+    is_divisible = 1 < len(world.devices) <= world.batch // MIN_TIMED_SHARE
+    if not (world.allows_timed and is_divisible and world.fluctuation >= MIN_FLUCTUATION):
+        return ()
+    max_samples = min(world.num_train / 2, MAX_TIMED_ROUND_S * ideal_samples_per_s(world))
+    return tuple(num for num in step_counts if MIN_TIMED_STEPS <= num < max_samples / world.batch)
+
+
+@lru_cache(maxsize=16)
+def _timed_strategies(step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:
+    endings = [(Reduce(), Outer(1.0)), (Reduce(), LOW_MOMENTUM)]
+    compressed = [(codec, Reduce(), LOW_MOMENTUM) for codec in CODECS]
+    return tuple(chain(Timed(num), *end) for num in step_counts for end in (*endings, *compressed))
 
 
 @lru_cache(maxsize=64)  # estimates change all the time, these arguments rarely
@@ -113,10 +134,7 @@ def with_server_transport(strategy: Strategy) -> Strategy | None:
     >>> with_server_transport(recipes.noloco(8)) is None
     True
     """
-    local_steps, exchange = strategy.local_steps, strategy.exchange
-    is_streaming = local_steps is not None and (
-        local_steps.fragments > 1 or local_steps.overlap > 0
-    )
+    exchange, is_streaming = strategy.exchange, strategy.num_fragments > 1 or strategy.overlap > 0
     if is_streaming or strategy.worker_grouping is not None or not isinstance(exchange, Reduce):
         return None
     server_exchange = replace(exchange, transport="server")

@@ -19,6 +19,8 @@ from coterie.world import Decision, World
 
 def check_script_strategy(strategy: Strategy) -> None:
     """Raise StrategyError for a strategy that a user's own training loop cannot follow."""
+    if strategy.is_timed:
+        raise StrategyError(unsupported("timed/script"))
     is_scored = strategy.exchange.weighted == "score"  # a script need not report losses
     if is_scored or isinstance(strategy.worker_grouping, Pipeline):
         raise StrategyError(unsupported("script/strategy", str(strategy)))
@@ -29,7 +31,7 @@ def check_deterministic(strategy: Strategy) -> None:
     features = {
         "asynchronous": strategy.exchange.asynchronous,
         "quorum": bool(strategy.exchange.quorum),
-        "dynamic": strategy.has_dynamic_steps,
+        "dynamic": strategy.has_dynamic_steps or strategy.is_timed,
         "overlap": bool(strategy.overlap),
         "noise": strategy.has_secret_noise,
     }

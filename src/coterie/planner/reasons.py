@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from coterie.planner.cost.communication import StrategyProfile
 from coterie.planner.cost.goodput import ideal_samples_per_s
 from coterie.planner.cost.memory import with_strategy_memory
+from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.listing import format_names, format_shares
 from coterie.planner.partition.batch_shares import equal_shares, step_s, uniform_batch
 from coterie.planner.partition.pipelines import explain_stages
@@ -16,6 +17,7 @@ from coterie.runs.plan_text import capitalize, communication_time, relative_spee
 from coterie.sync.groups import Pipeline
 from coterie.world import Option, World
 
+MIN_EXPLAINED_WAITING = 0.005
 MAX_LISTED_PAIRS = 3
 
 
@@ -30,6 +32,7 @@ def reasons(
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
     yield from _explain_data(world)
+    yield from _explain_errors(world, chosen)
     yield from _explain_server(world, chosen)
     yield from _explain_fast_link_groups(chosen)
     yield from _compare_longer_rounds(world, feasible, chosen)
@@ -63,6 +66,21 @@ def _explain_data(world: World) -> Iterator[str]:
         yield (
             f"{device.name} receives its data from the first machine, which takes "
             f"{format_duration(device.data_s)} per sample and {effect}."
+        )
+
+
+def _explain_errors(world: World, chosen: PricedStrategy) -> Iterator[str]:
+    strategy, option, num_members = chosen.profile.strategy, chosen.option, len(chosen.members)
+    waiting = waiting_fraction(world.fluctuation, num_members)
+    if waiting >= MIN_EXPLAINED_WAITING and option.waiting_s:
+        effect = f"they wait for each other for {option.waiting_s / option.round_s:.0%} of the time"
+        if strategy.is_timed:
+            effect = f"rounds end by the clock. Waiting would prolong fixed rounds by {waiting:.0%}"
+        yield f"The agents' speeds fluctuate by {world.fluctuation:.0%}, so {effect}."
+    if (factor := time_factor(world, round_kind(strategy, num_members))) != 1:
+        yield (
+            f"Earlier rounds took {factor:.2f} times as long as predicted, and this prediction is "
+            "corrected for that."
         )
 
 

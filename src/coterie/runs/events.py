@@ -363,6 +363,8 @@ class Block(Record, kind="block"):
     """The smallest number of samples that an agent gets."""
     grid: int = OPTIONAL
     """The number of positions in a step if steps follow the batches of a script's loader, or 0."""
+    first_step: int | None = OPTIONAL
+    """The number of steps before the block, if its rounds end by the clock."""
 
 
 class Committed(Record, kind="committed"):

@@ -25,9 +25,9 @@ _NAMES = {
     r"OuterAdam\(": "FedAdam",
     r"OuterYogi\(": "FedYogi",
     r"fragments=": "Streaming DiLoCo",
-    r"(Every|DyLU)\(.*ChunkTopK\(": "SparseLoCo",
+    r"(Every|DyLU|Timed)\(.*ChunkTopK\(": "SparseLoCo",
     r"nesterov=True": "DiLoCo",
-    r"(Every|DyLU)\(": "local SGD",
+    r"(Every|DyLU|Timed)\(": "local SGD",
     r"Reduce\(": "all-reduce",
 }
 _VARIANTS = {
@@ -44,6 +44,7 @@ _VARIANTS = {
     r"CentredClip\(": "centred clipping",
     r"'server'|'star'": "through a parameter server",
 }
+_STEP_QUALIFIERS = {"DyLU": "up to ", "Timed": "timed rounds of about "}
 _FIRST_CAUSES = ("", "first plan", "one agent", "the job has guests", "the run begins")
 
 
@@ -59,8 +60,8 @@ def strategy_name(expression: str) -> str:
     if not (names and expression.startswith("chain(")):
         return expression
     details = [
-        f"{'up to ' if kind == 'DyLU' else ''}{num} local step{'' if num == '1' else 's'}"
-        for kind, num in re.findall(r"(Every|DyLU)\((\d+)", expression)
+        f"{_STEP_QUALIFIERS.get(kind, '')}{num} local step{'' if num == '1' else 's'}"
+        for kind, num in re.findall(r"(Every|DyLU|Timed)\((\d+)", expression)
     ]
     details += variant_names(expression)
     return f"{names[0]} ({', '.join(details)})" if details else names[0]

@@ -13,7 +13,7 @@ from coterie.sync.outer_optimizers import Outer
 from coterie.sync.parser import parse
 from coterie.sync.recipes import RECIPES, TRANSFORMS
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, Every, Only, Transform
+from coterie.sync.transforms import Clip, Every, Only, Timed, Transform
 
 __all__ = [
     "RECIPES",
@@ -31,6 +31,7 @@ __all__ = [
     "Reduce",
     "Sketch",
     "Strategy",
+    "Timed",
     "Transform",
     "chain",
     "parse",

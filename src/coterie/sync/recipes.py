@@ -27,7 +27,7 @@ from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam, OuterYogi
 from coterie.sync.privacy import Noise
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only, Prox
+from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only, Prox, Timed
 
 
 def all_reduce() -> Strategy:
@@ -637,7 +637,7 @@ RECIPES: Mapping[str, Callable[..., Strategy]] = {
 }
 _AGGREGATION_RULES = (Mean, Median, TrimmedMean, Krum, MultiKrum, CentredClip, Kin)
 _CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, TopK, ChunkTopK, RandomK, PowerSGD)
-_LOCAL_TRANSFORMS = (Every, DyLU, Prox, Islands, Pipeline)
+_LOCAL_TRANSFORMS = (Every, DyLU, Timed, Prox, Islands, Pipeline)
 _MAPS = (Clip, Only, Even, Noise, Discount, Outer, OuterAdam, OuterYogi, DelayedNesterov)
 _EXCHANGES = (Reduce, Gossip, Pairs, Push, Merge)
 TRANSFORMS: Mapping[str, Callable[..., object]] = {

@@ -33,6 +33,7 @@ from coterie.sync.transforms import (
     Every,
     Memory,
     Prox,
+    Timed,
     Transform,
     apply_transforms,
     output_norm_bound,
@@ -114,9 +115,14 @@ class Strategy:
         return self.local_steps is not None and self.local_steps.has_dynamic_steps
 
     @cached_property
+    def is_timed(self) -> bool:
+        """Whether rounds end by the clock instead of after a number of steps."""
+        return isinstance(self.local_steps, Timed)
+
+    @cached_property
     def overlap(self) -> int:
         """The number of local steps that agents take while an exchange runs."""
-        return self.local_steps.overlap if self.local_steps else 0
+        return self.local_steps.overlap_steps if self.local_steps else 0
 
     @cached_property
     def momentum(self) -> float:

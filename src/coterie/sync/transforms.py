@@ -213,6 +213,11 @@ class Every(LocalTransform):
             )
 
     @property
+    def overlap_steps(self) -> int:
+        """The number of local steps that can hide an exchange."""
+        return self.overlap
+
+    @property
     def steps_per_sync(self) -> int:
         """The number of optimizer steps between two synchronisations."""
         return self.num_steps // self.fragments
@@ -256,6 +261,38 @@ class DyLU(Every):
     """
 
     has_dynamic_steps: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, repr=False)
+class Timed(Every):
+    """End each round of local steps by the clock, so that no agent waits for a slower one.
+
+    Each agent takes as many steps as it can, and its update is weighted by its samples. An agent
+    that is ahead takes over samples of the others, and every sample is still trained exactly once.
+    The exchange runs during the first steps of the next round, and those steps are kept.
+
+    Args:
+        num_steps: The mean number of local steps. A round lasts about as long as the group needs
+            for that many batches at its current speed.
+
+    Raises:
+        StrategyError: If `num_steps` is not a positive integer, or another argument is given.
+
+    >>> Timed(32).steps_per_sync
+    32
+    """
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if (self.fragments, self.overlap, self.mix) != (1, 0, Every.mix):
+            raise StrategyError(
+                "Timed does not take `fragments`, `overlap` or `mix`, because it always exchanges "
+                f"the whole model during the next round. Write Timed({self.num_steps})."
+            )
+
+    @property
+    def overlap_steps(self) -> int:
+        return max(1, self.num_steps // 2)
 
 
 @dataclass(frozen=True, repr=False)

@@ -15,10 +15,12 @@ from coterie.sync.outer_optimizers import DelayedNesterov, OuterOptimizer
 from coterie.sync.privacy import Noise
 from coterie.sync.transforms import (
     Discount,
+    Even,
     Every,
     LocalTransform,
     Only,
     Prox,
+    Timed,
     Transform,
     output_norm_bound,
 )
@@ -147,6 +149,7 @@ def _check_outer(transforms: Transforms) -> None:
 
 def _conflicts(transforms: Transforms) -> Iterator[Conflict]:
     exchange = next(transform for transform in transforms if isinstance(transform, Exchange))
+    yield from _timed_conflicts(transforms, exchange) if _find(transforms, Timed) else ()
     yield from _exchange_conflicts(transforms, exchange)
     yield from _pack_conflicts(transforms, exchange)
     yield from _local_steps_conflicts(transforms, exchange)
@@ -223,6 +226,19 @@ def _local_steps_conflicts(transforms: Transforms, exchange: Exchange) -> Iterat
         grouping is not None and _find(transforms, Prox) is not None,
         "Prox cannot be combined with Islands or Pipeline",
         f"Remove Prox(...) or {grouping}",
+    )
+
+
+def _timed_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Conflict]:
+    yield Conflict(
+        exchange != Reduce(),
+        "Timed needs a peer-to-peer mean that weights each agent by its samples",
+        "Use Reduce() as the exchange, or replace Timed with Every",
+    )
+    yield Conflict(
+        any(isinstance(each, WorkerGrouping | Only | Even | Noise) for each in transforms),
+        "Timed cannot be combined with Islands, Pipeline, Only, Even or Noise",
+        "Replace Timed with Every",
     )
 
 

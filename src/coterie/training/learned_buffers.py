@@ -62,6 +62,24 @@ class LearnedBuffers:
                     buffer.copy_((sum_N / weight).view(buffer.shape).to(buffer.dtype))
         self._norms_B = self._measure()
 
+    def copies(self) -> list[Tensor]:
+        """Return copies of the learned buffers."""
+        return [self._tensor(index).detach().clone() for index in self.learned]
+
+    def load_late_means(self, total: Tensor, sent: list[Tensor]) -> None:
+        """Load the means like `load_means`, and keep the changes made since `sent` was copied."""
+        current, norms_B = self.copies(), self._norms_B
+        self.load_means(total)
+        weights = total[: len(current)].tolist()
+        for index, weight, before, now in zip(self.learned, weights, sent, current, strict=True):
+            mean = self._tensor(index).detach()
+            if weight > 0:
+                merged = mean + (now - before).nan_to_num(0.0, 0.0, 0.0)
+                lowest = torch.minimum(mean, now)  # A variance must not fall to zero or below.
+                mean.copy_(torch.where(lowest >= 0, torch.maximum(merged, lowest), merged))
+                norms_B[index] = self._norms_B[index]
+        self._norms_B = norms_B  # Changes that were not averaged belong to the next round.
+
     def _tensor(self, index: int) -> Tensor:
         module, name = self._places[index]
         buffer: Tensor = getattr(module, name)  # by name, since a model may replace it

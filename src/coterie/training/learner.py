@@ -31,7 +31,7 @@ from coterie.tasks.base import (
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
-from coterie.tasks.hooks import NoLoss, Progress, hooks_of
+from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.samples import to_device
@@ -50,6 +50,7 @@ from coterie.training.random_state import RandomState, initial_seed
 from coterie.training.sample_order import (
     PositionOrder,
     SampleOrder,
+    SequentialOrder,
     sample_order_of,
     shuffle_fingerprint,
 )
@@ -151,7 +152,15 @@ class ModelLearner:
             sample_costs=self.sample_costs,
             counts_steps=self.setup.count_round is not None,
             stable_shares=self.setup.stable_shares,
+            fixed_rounds=self._fixed_rounds_cause(),
         )
+
+    def _fixed_rounds_cause(self) -> Literal["", "hooks", "stream", "falling-rate"]:
+        if self.hooks.may_unfreeze or type(self.hooks).after_step is not TrainingHooks.after_step:
+            return "hooks"
+        if isinstance(self.sample_order, SequentialOrder):
+            return "stream"
+        return "falling-rate" if getattr(self.optimizer, "rates_fall", False) else ""
 
     @property
     def sample_order(self) -> SampleOrder:
@@ -205,11 +214,13 @@ class ModelLearner:
         proximal_mu: float = 0.0,
         global_params_N: Tensor | None = None,
         gradient_scales: Mapping[str, float] | None = None,
+        is_counted: bool = True,
     ) -> float:
         """Take one optimizer step on some samples, and return the loss before it.
 
         With `proximal_mu`, FedProx's proximal term is added (Li et al. 2020). The gradients of the
-        parameters in `gradient_scales` are multiplied by the given factors.
+        parameters in `gradient_scales` are multiplied by the given factors. Without `is_counted`,
+        the caller is responsible for `count_step`.
 
         Raises:
             NonFiniteError: If the loss is NaN or infinite.
@@ -231,7 +242,8 @@ class ModelLearner:
             for batch in self._batches(indices):
                 self.optimizer.step(functools.partial(closure, batch))
         self._add_stated_weight()
-        self._after_step()
+        if is_counted:
+            self.count_step()
         return losses[0] if losses else 0.0
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
@@ -296,7 +308,7 @@ class ModelLearner:
             self.trained.set_gradient(gradient_N)
         self._finish_gradient()
         self.optimizer.step()
-        self._after_step()
+        self.count_step()
 
     def reset_optimizer(self) -> None:
         """Clear the optimizer's state, which was computed from values that are not finite."""
@@ -360,7 +372,8 @@ class ModelLearner:
         loss.backward()  # type: ignore[no-untyped-call]
         return value
 
-    def _after_step(self) -> None:
+    def count_step(self) -> None:
+        """Count an optimizer step, and advance a per-step scheduler."""
         self.progress.num_steps += 1
         self.progress.num_epoch_steps += 1
         if self.scheduler is not None and self.setup.scheduler_every == "step":
@@ -398,7 +411,7 @@ class ModelLearner:
             if name not in stage.parameter_names:
                 parameter.grad = None
         self.optimizer.step()
-        self._after_step()
+        self.count_step()
 
     # -- parameters and state ---------------------------------------------------------------------
 

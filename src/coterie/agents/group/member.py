@@ -29,6 +29,7 @@ from coterie.agents.group.round_state import (
     choose_path,
     shares_of,
 )
+from coterie.agents.group.timed_state import RoundClock
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.errors import TrainingError
@@ -103,6 +104,7 @@ class GroupMember:
     memory: tuple[Any, ...] = ()
     global_params_N: Tensor | None = None  # None if gradients are exchanged
     pending: PendingSync | None = None
+    clock: RoundClock = field(default_factory=RoundClock)
     last_result: RoundResult = NO_RESULT
     cohort: tuple[str, ...] = ()  # the agents that take part in the current round
     last_valid_round: int = 0  # the last round of an earlier membership that is still valid
@@ -189,6 +191,11 @@ class GroupMember:
         """
         has_common_steps = self.strategy is not None and self.strategy.has_common_steps
         return has_common_steps and self.learner.setup.user_loop is not None
+
+    @property
+    def has_timed_rounds(self) -> bool:
+        """Whether rounds end by the clock. A new group discards those that are not committed."""
+        return self.strategy is not None and self.strategy.is_timed
 
     @property
     def held_round(self) -> int:

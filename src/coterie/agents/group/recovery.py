@@ -103,9 +103,7 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
     """Build the group of a membership, and reach a common state with its agents."""
     member.membership = membership
     yield from member.send_best_weights()  # no copy of its state may follow
-    if member.pending is not None and member.pending.collective is not None:
-        collective, member.pending.collective = member.pending.collective, None
-        yield effects.AbandonCollective(collective)  # the others have left it
+    yield from _leave_rounds(member)
     if membership.discards_work or member.name not in membership.members:
         _discard_work(member)
     if member.name not in membership.members:
@@ -138,6 +136,16 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             seconds=seconds,
         )
     )
+
+
+def _leave_rounds(member: GroupMember) -> effects.EffectGenerator[None]:
+    """Leave the previous group's exchange, and undo the steps of its open timed rounds."""
+    if member.pending is not None and member.pending.collective is not None:
+        collective, member.pending.collective = member.pending.collective, None
+        yield effects.AbandonCollective(collective)  # the others have left it
+    if member.has_timed_rounds:
+        member.clock.discard_open_rounds()
+        member.learner.load_vector(member.global_params())
 
 
 def _discard_work(member: GroupMember) -> None:
@@ -197,7 +205,7 @@ def _progress_of(member: GroupMember) -> MemberProgress:
     frozen_digest = describe_frozen(member.learner).digest if is_compared else ""
     return MemberProgress(
         member.committed_round,
-        0 if member.repeats_aborted_steps else member.held_round,
+        0 if member.repeats_aborted_steps or member.has_timed_rounds else member.held_round,
         member.pending.contribution.work.round if member.pending else 0,
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),

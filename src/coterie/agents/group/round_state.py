@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from coterie.agents.runtime.effects import EffectGenerator
-from coterie.leases import Lease
+from coterie.leases import Lease, Span
 from coterie.sync import large_vectors
 from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline
@@ -171,6 +171,7 @@ class RoundWork:
     loss_sum: float = 0.0
     compute_s: float = 0.0
     exchange_s: float = 0.0  # encoding, and waiting for others
+    wall_s: float = 0.0  # of the steps of a timed round, including waits for samples
     data_epoch: int = 0
     shares: RoundShares = NO_SHARES  # as they were when the round began
     batches: Batches = ()
@@ -190,7 +191,7 @@ class Contribution:
     payload: Tensor
     memory: Memories  # the strategy's memory if the contribution counts
     ctx: StepContext
-    private_P: Tensor | None = None  # see `private_parameters`
+    private_P: Tensor | None = None  # summed too; see `private_parameters` and `timed_rounds`
     # The parameters without a gradient, if `update_N` was freed and only has its shape left.
     missing: tuple[str, ...] | None = None
 
@@ -200,7 +201,7 @@ class PendingSync:
     """A contribution whose round is not committed yet."""
 
     contribution: Contribution
-    commit: Callable[..., EffectGenerator[None]]  # `step.commit`, for a result that a peer sends
+    commit: Callable[..., EffectGenerator[None]]  # applies the result, like `step.commit`
     collective: Any = None  # the handle of an exchange that runs in the background
     next_round: int = 0  # the round that is computed meanwhile
     is_dropped: bool = False  # whether it was given up without being committed
@@ -238,6 +239,7 @@ class PendingReport:
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
+    trained: dict[str, tuple[Span, ...]] | None = None  # see RoundReport
     _timing_began_s: float = 0.0  # of the latest timing
     _timing_ended_s: float = 0.0
 
@@ -328,6 +330,7 @@ class PendingReport:
             regroup_gap_s=self.gap_s,
             digest=self.digest,
             norms=self.norms,
+            trained=self.trained,
             excess_cost=self.excess_cost,
             compute_timings=tuple((n, k, max(0.0, s)) for n, k, s in self._latest_timings()),
             cores=get_granted_cores(),

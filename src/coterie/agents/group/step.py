@@ -82,7 +82,7 @@ def train_round(
     del update_N  # of a large model, only the packet is kept
     member.cohort = member.shares(leases).cohort
     if strategy.overlap:
-        collective = _collective(member, member.pending.contribution)
+        collective = build_collective(member, member.pending.contribution)
         member.pending.collective = yield effects.StartCollective(collective)
         return Outcome.IN_BACKGROUND
     yield from synchronize(member)
@@ -102,7 +102,7 @@ def synchronize(member: GroupMember) -> EffectGenerator[None]:
         member.cohort = counted or member.cohort
     if not agreed.weights.get(member.name, 0.0) > 0:
         memory = member.active_strategy.memory_if_uncounted(member.memory, memory, contribution.ctx)
-    yield from commit(member, contribution, agreed, memory)
+    yield from member.pending.commit(member, contribution, agreed, memory)
     yield from _after_commit(member, contribution.work, abort)
 
 
@@ -154,14 +154,17 @@ def _replace_prefetched_batch(member: GroupMember, data_epoch: int) -> EffectGen
         member.script_state.repeat_step()
 
 
-def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+def compute(
+    member: GroupMember, work: RoundWork, steps: EffectGenerator[Tensor] | None = None
+) -> EffectGenerator[Tensor | Outcome]:
     """Compute this agent's update, or return an outcome if there is nothing left to exchange.
 
     An agent whose values are not finite skips the round: it contributes zeros with a weight of 0.
+    `steps` replaces the computation of the agent's path.
     """
     member.is_computing = True
     try:
-        update_N = yield from _computation(member, work)
+        update_N = yield from steps or _computation(member, work)
         if isinstance(update_N, Outcome):
             return update_N
         # A sum is fast, and the single values have to be checked only if it overflows.
@@ -367,7 +370,7 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
         if member.active_strategy.exchange.transport == "server":
             missing = own_missing(member, contribution)
             return (yield from server_client.exchange_with_server(member, contribution, missing))
-        return (yield from _collective(member, contribution))
+        return (yield from build_collective(member, contribution))
     except TrainingError as error:
         has_user_loop = member.learner.setup.user_loop is not None
         reason = contribution.work.skip_reason
@@ -379,7 +382,7 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
     return SyncResult(nothing_K, dict.fromkeys(member.cohort, 0.0)), member.memory
 
 
-def _collective(member: GroupMember, contribution: Contribution) -> Collective[Agreement]:
+def build_collective(member: GroupMember, contribution: Contribution) -> Collective[Agreement]:
     """Build the peer-to-peer exchange. It may run in a thread, so the cohort is read beforehand."""
     grouping, weight = member.active_strategy.worker_grouping, contribution.weight
     weights = contribution.work.shares.weights_of(member.cohort)

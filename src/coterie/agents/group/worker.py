@@ -33,6 +33,7 @@ from coterie.agents.group.step import (
     synchronize,
     train_round,
 )
+from coterie.agents.group.timed_rounds import train_timed_block
 from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
@@ -232,6 +233,9 @@ class Worker(GroupMember):
     def _run_block(self, block: Block) -> effects.EffectGenerator[None]:
         if self.strategy is not None and repr(self.strategy) != block.strategy:
             yield from finish_sync(self)
+        if block.first_step is not None:
+            yield from self._run_timed_block(block)
+            return
         rounds = block.rounds
         last_round = block.first_round + len(rounds) - 1
         if block.digest:
@@ -251,6 +255,15 @@ class Worker(GroupMember):
                 yield from self._run_round(round_number, block, leases)
         if block.tells in (0, last_round):
             yield from self.send_report()
+
+    def _run_timed_block(self, block: Block) -> effects.EffectGenerator[None]:
+        if block.term < self.membership.version or self.name not in self.membership.members:
+            return
+        yield from self.send_report()  # Each timed round needs a report of its own.
+        self.adopt_strategy(block.strategy)
+        self.trust = block.trust
+        yield from self._enter_epoch(block)
+        yield from train_timed_block(self, block)
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
@@ -311,6 +324,8 @@ class Worker(GroupMember):
         began_s = yield effects.Now()
         yield from self.send_best_weights()
         yield from finish_sync(self)
+        if self.has_timed_rounds and order.group_version < self.membership.version:
+            return  # The requested round may have been discarded.
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from coterie.leases import Lease
 from coterie.sync.collective_ops import (
     AllGather,
     AllReduce,
@@ -23,7 +24,7 @@ from coterie.sync.collective_ops import (
     SendRecv,
 )
 from coterie.training.learner import ModelLearner
-from coterie.transport.control.messages import Membership, WireMessage
+from coterie.transport.control.messages import Block, Membership, WireMessage
 from coterie.types import Batch
 
 __all__ = ["AllGather", "AllReduce", "AllToAll", "SendRecv"]
@@ -36,6 +37,11 @@ class WorkerEffect:
 @dataclass(frozen=True)
 class Now(WorkerEffect):
     """Return the time in seconds on a monotonic clock, once the device has finished its work."""
+
+
+@dataclass(frozen=True)
+class WallTime(WorkerEffect):
+    """Return the time on a monotonic clock that, unlike `Now`, includes waits for samples."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +80,14 @@ class PrefetchLeases(WorkerEffect):
     """Start to request a learner's remote samples as soon as they are leased."""
 
     learner: ModelLearner
+
+
+@dataclass(frozen=True)
+class ReviseLease(WorkerEffect):
+    """Prefetch these remote samples instead of the agent's original lease in a block."""
+
+    block: Block
+    lease: Lease
 
 
 @dataclass(frozen=True)
@@ -167,6 +181,18 @@ class StartCollective(WorkerEffect):
     """Start a collective in the background, and return its handle. Only one runs at a time."""
 
     collective: Collective[Any]
+
+
+@dataclass(frozen=True)
+class PollCollective(WorkerEffect):
+    """Return whether a background collective has ended. Even without one, it may raise Aborted."""
+
+    handle: Any
+
+
+@dataclass(frozen=True)
+class CollectiveEndTime(WorkerEffect):
+    """Return the `WallTime` at which the last finished background collective ended."""
 
 
 @dataclass(frozen=True)

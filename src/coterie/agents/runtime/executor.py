@@ -148,12 +148,17 @@ class AgentEffectExecutor:
     ) -> None:
         self._name, self._client, self._transports, self._rest_s = name, client, transports, rest_s
         self._reported_cpu_s = time.process_time()
+        self._collective_ended_s = 0.0
 
     def __call__(self, effect: effects.Effect) -> Any:
         """Carry out an effect, and raise Aborted if a collective operation is aborted."""
         match effect:
             case effects.Now():
                 return device_time_s()
+            case effects.WallTime():
+                return time.monotonic()
+            case effects.CollectiveEndTime():
+                return self._collective_ended_s
             case effects.SendMessage(message):
                 return self._client.send(self._with_cpu_time(message))
             case effects.SendInBackground(make_messages):
@@ -204,7 +209,10 @@ class AgentEffectExecutor:
             case effects.StartCollective(collective):
                 return BackgroundCollective(collective, self._transports, self._client.inbox)
             case effects.FinishCollective(handle):
-                return handle.finish()
+                value, self._collective_ended_s = handle.finish(), handle.ended_s
+                return value
+            case effects.PollCollective(handle):
+                return handle is not None and handle.ended_s is not None
             case effects.RunPipeline():
                 return self._run_pipeline(effect)
             case effects.SendBytes(to, channel, data):
@@ -314,7 +322,8 @@ class BackgroundCollective:
 
     def __init__(self, collective: Any, transports: AgentTransports, inbox: Inbox) -> None:
         self._transport, self._inbox = transports.active_transport, inbox
-        self._collective, self._is_abandoned, self._is_done = collective, False, False
+        self._collective, self._is_abandoned = collective, False
+        self.ended_s: float | None = None
         self._value: Any = None
         self._error: Exception | None = None
         threading.Thread(target=self._run, daemon=True).start()
@@ -328,7 +337,7 @@ class BackgroundCollective:
             self._value = end.value
         except Exception as error:  # raised by `finish`
             self._error = error
-        self._is_done = True
+        self.ended_s = time.monotonic()
         self._inbox.notify()
 
     def leave(self) -> None:
@@ -337,7 +346,7 @@ class BackgroundCollective:
 
     def finish(self) -> Any:
         """Wait for the result and return it, or raise Aborted if the collective was aborted."""
-        if not self._inbox.wait(lambda: self._is_done):
+        if not self._inbox.wait(lambda: self.ended_s is not None):
             self.leave()
             raise Aborted("a new membership ended the collective")
         if isinstance(self._error, CoterieError):

@@ -17,6 +17,7 @@ from coterie.types import Layout
 from coterie.world import Decision, Option, World
 
 MIN_CHANGE_GAIN = 0.05  # relative goodput that a change of strategy or agents must gain
+MIN_TIMED_GAIN = 0.01  # Noisy speeds are the reason for timed rounds, not a reason to doubt them.
 UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
 
 
@@ -61,11 +62,19 @@ def prefer_current(decision: Decision, layout: Layout, current: Strategy | None)
     except JobError:  # a newcomer belongs to none of the strategy's worker groups
         return decision
     gain = best.goodput_per_s / unchanged.goodput_per_s - 1 if unchanged.goodput_per_s else math.inf
-    if gain >= MIN_CHANGE_GAIN or unchanged == best:
+    min_gain = MIN_TIMED_GAIN if begins_timed_rounds(unchanged, best) else MIN_CHANGE_GAIN
+    if gain >= min_gain or unchanged == best:
         return decision
     if not _is_usable(unchanged, layout, decision.world):
         return decision
     return _choose_instead(decision, unchanged)
+
+
+def begins_timed_rounds(current: Option, other: Option) -> bool:
+    """Return whether a change lets the same agents end their local steps by the clock."""
+    before, after = parse(current.strategy), parse(other.strategy)
+    is_same_group = current.shares.keys() == other.shares.keys()
+    return is_same_group and before.has_local_steps and after.is_timed and not before.is_timed
 
 
 def _option_with_all(decision: Decision, layout: Layout, current: Strategy | None) -> Option:

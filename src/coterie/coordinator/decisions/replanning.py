@@ -17,12 +17,16 @@ from coterie.coordinator.decisions.measurements import (
     update_estimates,
 )
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out, update_trust
+from coterie.coordinator.decisions.prediction_errors import record_prediction_error
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
+    MIN_TIMED_GAIN,
+    begins_timed_rounds,
     cautious_goodput_per_s,
     prefer_current,
     refine_first_decision,
 )
+from coterie.coordinator.decisions.timed_support import timed_refusal
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.planning import Measurements, PlanningState
@@ -144,7 +148,11 @@ def plannable_world(run: Run) -> World:
     """
     present = {*run.membership.group.members, *run.planning.left_out}
     present -= run.planning.excluded_members(run.now_s)
-    return run.world.subset(tuple(sorted(present)))
+    return _allowed_world(run).subset(tuple(sorted(present)))
+
+
+def _allowed_world(run: Run) -> World:
+    return replace(run.world, allows_timed=not timed_refusal(run))
 
 
 def apply_trial_results(measurements: Measurements, decision: Decision, now_s: float) -> Decision:
@@ -181,10 +189,10 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if _counts_steps(run):
-        return list(filter(has_equal_steps, candidate_strategies(run.world)))
+        return list(filter(has_equal_steps, candidate_strategies(_allowed_world(run))))
     if not (needs_local_steps or forbids_momentum):
         return None
-    candidates = candidate_strategies(run.world, needs_local_steps)
+    candidates = candidate_strategies(_allowed_world(run), needs_local_steps)
     return [strategy for strategy in candidates if not (forbids_momentum and strategy.momentum)]
 
 
@@ -200,6 +208,8 @@ def _optimizer_needs(run: Run) -> tuple[bool, bool]:
 
 def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
+    if requested.is_timed and (refusal := timed_refusal(run)):
+        raise StrategyError(refusal)
     if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(unsupported("closure/strategy", run.job.strategy))
     if _counts_steps(run) and not has_equal_steps(requested):
@@ -310,6 +320,7 @@ def check_plan(run: Run) -> None:
         return
     planning.last_replan_check_s = run.now_s
     update_estimates(run)
+    record_prediction_error(run)
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)
@@ -335,6 +346,8 @@ def _would_gain(run: Run, plan: Option) -> bool:
     min_gain = max(MIN_CHANGE_GAIN, noise)
     if is_same_group:
         min_gain = max(MIN_SHARES_GAIN, NOISE_FRACTION * noise)
+    elif begins_timed_rounds(current, best):
+        min_gain = MIN_TIMED_GAIN
     bandit = run.measurements.bandit
     best_per_s, current_per_s = (
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
+from typing import Any
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.decisions.replanning import announce_approximation
@@ -15,7 +16,7 @@ from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import LeasedBlock
 from coterie.coordinator.waits import Steps, Wait
-from coterie.leases import MIN_MEMBER_SAMPLES, absorb_single_samples
+from coterie.leases import MIN_MEMBER_SAMPLES, absorb_single_samples, count_positions, count_steps
 from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import uniform_batch
@@ -24,6 +25,8 @@ from coterie.transport.control import messages
 from coterie.world import World
 
 BLOCK_S = 0.3
+TIMED_BLOCK_S = 2.0  # Agents balance timed rounds by themselves, but only within a block.
+MIN_TIMED_ROUNDS = 3  # in a block
 LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one ends
 ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
 FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
@@ -31,7 +34,7 @@ MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that r
 DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
-    *("every", "strategy", "batch", "parts", "least", "grid"),
+    *("every", "strategy", "batch", "parts", "least", "grid", "first_step"),
 }
 
 
@@ -43,7 +46,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     """
     strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
     assert strategy is not None
-    first_round = ledger.next_round
+    first_round, timing = ledger.next_round, _timing_fields(run)
     shares = _script_shares(run, shares) if run.job.script else shares
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
@@ -73,12 +76,39 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         least=min_samples,
         grid=leased.grid,
         hands_out=not run.progress.edits_gradients,
+        **timing,
     )
+    _send_block(run, block)
+    return first_round
+
+
+def _send_block(run: Run, block: messages.Block) -> None:
+    membership = run.membership
     membership.last_digest_s = run.now_s if block.digest else membership.last_digest_s
     # Logged before it is sent, so that the next coordinator knows it as well.
     run.outbox.log(events.Block(**block.model_dump(include=LOGGED_BLOCK_FIELDS)))
     run.send_to_group(block)
-    return first_round
+
+
+def _timing_fields(run: Run) -> dict[str, Any]:
+    """Return the fields that the next block has only if its rounds are timed."""
+    assert run.planning.plan is not None
+    if not run.planning.is_timed:
+        return {}
+    round_s = _block_size(run)[1] * run.job.batch / run.planning.plan.throughput_per_s
+    return {"first_step": run.progress.ledger.num_issued_steps, "round_s": round_s}
+
+
+def _timed_block_steps(run: Run, round_steps: int) -> int:
+    """Return the steps of a timed block, such that the rest of the epoch forms equal blocks."""
+    ledger, plan = run.progress.ledger, run.planning.plan
+    assert plan is not None
+    free = ledger.free.get(ledger.next_epoch, ((0, ledger.num_train),))
+    num_allowed = run.job.until.get("steps", math.inf) - ledger.num_issued_steps
+    num_left = math.ceil(min(count_steps(count_positions(free), run.job.batch), num_allowed))
+    num_rounds = count_steps(num_left, round_steps)
+    num_blocks = max(1, round(num_rounds / max(MIN_TIMED_ROUNDS, TIMED_BLOCK_S / plan.round_s)))
+    return min(num_left, round_steps * (num_rounds // num_blocks))
 
 
 def _script_shares(run: Run, planned: Mapping[str, int]) -> Mapping[str, int]:
@@ -134,6 +164,9 @@ def _lease(
     ledger = run.progress.ledger
     if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
         log_ledger(run)
+    if run.planning.is_timed:
+        block_steps = _timed_block_steps(run, num_steps)
+        return ledger.lease_timed(shares, num_steps, block_steps, max_epochs(run))
     batch, parts = common_batch(run), parts_for_shares(run, shares)
     is_whole = sum(shares.values()) == run.job.batch and not run.planning.is_asynchronous
     follows_loader = run.job.script is not None and run.job.script.order == "loader"
@@ -175,6 +208,7 @@ def _report_round(run: Run, first_round: int, last_round: int) -> int:
     """Return the round after which agents report, early enough for the next block to arrive."""
     assert run.planning.plan is not None
     num_ahead = max(1, int(_lookahead_s(run) / run.planning.plan.round_s))
+    num_ahead += run.planning.is_timed  # A timed round is committed during the next one.
     return max(first_round, last_round - num_ahead)
 
 

@@ -7,6 +7,7 @@ from functools import lru_cache
 from coterie.leases import EpochPart
 from coterie.planner.cost.bandit import Bandit
 from coterie.planner.cost.member_trust import Exclusion, UpdateStats
+from coterie.planner.cost.round_errors import FluctuationMeter, PredictionErrors
 from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.planner.cost.statistical_efficiency import EfficiencyTracker
 from coterie.planner.cost.throughput import MemberTimings, Throughput, ThroughputMeter
@@ -56,6 +57,11 @@ class PlanningState:
         return self.strategy is not None and self.strategy.exchange.asynchronous
 
     @property
+    def is_timed(self) -> bool:
+        """Whether the plan's rounds end by the clock."""
+        return self.strategy is not None and self.strategy.is_timed
+
+    @property
     def requests_server(self) -> bool:
         """Whether the current or else the requested strategy needs a parameter server."""
         strategy = self.strategy or self.requested_strategy
@@ -101,6 +107,8 @@ class Measurements:
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S
         self.sync_cost = SYNC_COST_PRIOR  # regresses measured on predicted times
         self.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
+        self.fluctuation, self.prediction_errors = FluctuationMeter(), PredictionErrors()
+        self.compared_throughput: dict[int, Throughput] = {}  # by decision, at the last comparison
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others

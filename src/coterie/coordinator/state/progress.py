@@ -15,6 +15,7 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks
 from coterie.runs.limits import RecentLoss
 from coterie.runs.weights_file import WeightsFile
+from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import RoundReport, Scores, StateChunk
 
@@ -56,7 +57,13 @@ class TrainingProgress:
         for report in reports:
             reported = range(report.first_round, report.last_round + 1)
             for number in sorted(n for n in self.ledger.issued if n in reported):
-                self.ledger.commit(number, report.cohort)
+                if self.ledger.issued[number].timed is None:
+                    self.ledger.commit(number, report.cohort)
+                elif report.trained is not None:
+                    try:
+                        self.ledger.commit_timed(number, report.trained)
+                    except ValueError as error:
+                        raise BadMessage(f"a report is invalid, because {error}") from error
 
     def add_loss(self, loss: float, num_samples: int, last_round: int) -> None:
         """Add the mean loss of some samples, which were trained up to a round."""

@@ -138,6 +138,7 @@ def world_from_event(stored: Mapping[str, Any]) -> World:
             EfficiencyEstimate(**{**kind, "kind": with_current_names(kind["kind"])})
             for kind in stored.get("learned", ())
         ),
+        "time_factors": tuple((kind, factor) for kind, factor in stored.get("time_factors", ())),
         "cut_off": tuple((a, b) for a, b in stored.get("cut_off", ())),
     }
     return World(**{**stored, **parts})

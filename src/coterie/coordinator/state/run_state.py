@@ -123,6 +123,8 @@ class Run(BaseRun):
             chain=self.measurements.model_layers,
             learned=self.measurements.efficiency.estimates,
             cut_off=self.membership.unreachable_pairs(names),
+            fluctuation=self.measurements.fluctuation.fluctuation,
+            time_factors=self.measurements.prediction_errors.factors,
             use_all=self.job.agents.use_all,
         )
 

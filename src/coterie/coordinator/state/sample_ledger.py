@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.leases import (
     MIN_MEMBER_SAMPLES,
@@ -19,7 +19,9 @@ from coterie.leases import (
     Lease,
     Span,
     count_positions,
+    count_steps,
     cut_block,
+    cut_timed_block,
     epoch_progress,
     have_distinct_owners,
     merge_spans,
@@ -44,12 +46,21 @@ class LeasedBlock:
     grid: int = 0  # see `Lease`
 
 
+class TimedRound(NamedTuple):
+    """A round that ends by the clock, and passes its remaining samples on to the next one."""
+
+    last_round: int  # of its block
+    batch: int  # the samples that count as one step
+    num_passed_on: int = 0
+
+
 @dataclass(frozen=True)
 class RoundLeases:
     """One round's leases, by agent."""
 
     data_epoch: int
     leases: Mapping[str, Lease]
+    timed: TimedRound | None = None
 
     @property
     def num_samples(self) -> int:
@@ -58,7 +69,13 @@ class RoundLeases:
 
     @cached_property
     def num_steps(self) -> int:
-        """The largest number of optimizer steps that an agent takes."""
+        """The largest number of optimizer steps that an agent takes.
+
+        Timed rounds count global batches instead, rounded so that a block's total never changes.
+        """
+        if self.timed is not None:
+            _, batch, num_left = self.timed
+            return count_steps(self.num_samples + num_left, batch) - count_steps(num_left, batch)
         return max((lease.num_steps for lease in self.leases.values()), default=0)
 
 
@@ -70,7 +87,8 @@ def _round_to_entry(number: int, issued: RoundLeases) -> dict[str, Any]:
         m: {"spans": k.spans, "batch": k.batch, "laid": k.part_stops, "grid": k.grid}
         for m, k in issued.leases.items()
     }
-    return {"round": number, "data_epoch": issued.data_epoch, "leases": leases}
+    timed = {"timed": list(issued.timed)} if issued.timed else {}
+    return {"round": number, "data_epoch": issued.data_epoch, "leases": leases, **timed}
 
 
 def _entry_to_round(entry: Mapping[str, Any]) -> tuple[int, RoundLeases]:
@@ -78,7 +96,8 @@ def _entry_to_round(entry: Mapping[str, Any]) -> tuple[int, RoundLeases]:
         m: Lease(_to_spans(k["spans"]), k["batch"], tuple(k.get("laid", ())), k.get("grid", 0))
         for m, k in entry["leases"].items()
     }
-    return entry["round"], RoundLeases(entry["data_epoch"], leases)
+    timed = TimedRound(*entry["timed"]) if "timed" in entry else None
+    return entry["round"], RoundLeases(entry["data_epoch"], leases, timed)
 
 
 def _to_spans(spans: Sequence[Sequence[int]]) -> tuple[Span, ...]:
@@ -183,6 +202,27 @@ class SampleLedger:
         rounds = cut_block(spans, shares, steps_per_sync, grid=grid)
         return replace(self._issue(data_epoch, spans, rounds), grid=grid)
 
+    def lease_timed(
+        self, shares: Mapping[str, int], steps_per_sync: int, num_steps: int, max_epochs: float
+    ) -> LeasedBlock | None:
+        """Lease the samples of some steps for timed rounds, whose agents divide them as they go."""
+        data_epoch, batch = self.next_epoch, sum(shares.values())
+        if data_epoch not in self.free and data_epoch >= max_epochs:
+            return None
+        free = self.free.get(data_epoch, ((0, self.num_train),))
+        num = num_to_take(num_steps * batch, count_positions(free), batch)
+        spans, self.free[data_epoch] = split_spans(free, num)
+        return self._issue_timed(data_epoch, spans, shares, steps_per_sync)
+
+    def _issue_timed(
+        self, data_epoch: int, spans: tuple[Span, ...], shares: Mapping[str, int], num_steps: int
+    ) -> LeasedBlock:
+        block = self._issue(data_epoch, spans, cut_timed_block(spans, shares, num_steps))
+        timed = TimedRound(block.last_round, sum(shares.values()))
+        for number in range(block.first_round, block.last_round + 1):
+            self.issued[number] = replace(self.issued[number], timed=timed)
+        return block
+
     def _issue(
         self, data_epoch: int, spans: tuple[Span, ...], rounds: Sequence[Mapping[str, Lease]]
     ) -> LeasedBlock:
@@ -224,6 +264,39 @@ class SampleLedger:
         self.committed = max(self.committed, number)
         self.num_steps += kept.num_steps
         self.num_samples += kept.num_samples
+
+    def commit_timed(self, number: int, trained: Mapping[str, Sequence[Sequence[int]]]) -> None:
+        """Commit a timed round with the positions that each agent trained on.
+
+        Nothing happens while an earlier round of the block is open, because that one holds the
+        samples. Raises ValueError for positions that are repeated or were not leased.
+
+        >>> ledger = SampleLedger(num_train=8)
+        >>> block = ledger.lease_timed({"a": 1, "b": 1}, 2, num_steps=4, max_epochs=1)
+        >>> ledger.commit_timed(1, {"a": [(0, 3)], "b": [(4, 5)]})
+        >>> ledger.num_steps, ledger.issued[2].num_samples
+        (2, 4)
+        """
+        issued, previous = self.issued[number], self.issued.get(number - 1)
+        assert issued.timed is not None
+        if previous and previous.timed and previous.timed.last_round >= number:
+            return
+        leases = issued.leases.items()
+        done = {name: replace(k, spans=_to_spans(trained.get(name, ()))) for name, k in leases}
+        used = [span for lease in done.values() for span in lease.spans]
+        rest = {name: replace(k, spans=subtract_spans(k.spans, used)) for name, k in leases}
+        left = replace(issued, leases=rest)
+        is_conserved = count_positions(used) + left.num_samples == issued.num_samples
+        if not is_conserved or any(start >= stop for start, stop in used):
+            raise ValueError(f"the samples of round {number} are repeated or were not leased")
+        if number < issued.timed.last_round:
+            self.issued[number + 1] = left
+        elif left.num_samples:
+            self._release(left, keep=())
+            self.has_unlogged_release = True
+        timed = issued.timed._replace(num_passed_on=left.num_samples)
+        self.issued[number] = RoundLeases(issued.data_epoch, done, timed)
+        self.commit(number, done)
 
     def skip_member(self, number: int, member: str) -> None:
         """Free the samples of an agent that skips a round that is not final yet.
@@ -334,7 +407,9 @@ class SampleLedger:
                 self._replay_block(event)
             case "committed":
                 number = event["last_round"]
-                if number in self.issued:
+                if number in self.issued and self.issued[number].timed:
+                    self.commit_timed(number, event["leases"])
+                elif number in self.issued:
                     self.commit(number, event["leases"])
                 self.provisional.pop(number, None)
             case "epoch":
@@ -346,6 +421,10 @@ class SampleLedger:
         epoch, spans = event["data_epoch"], _to_spans(event["spans"])
         free = self.free.get(epoch, ((0, self.num_train),))
         self.free[epoch] = subtract_spans(free, spans)
+        if event.get("first_step") is not None:
+            self.next_round = event["first_round"]
+            self._issue_timed(epoch, spans, event["shares"], event["every"])
+            return
         parts = [EpochPart(part["stop"], part["shares"]) for part in event.get("parts", ())]
         self.partitioned_epochs |= {epoch} if parts else set()
         min_samples, grid = event.get("least", MIN_MEMBER_SAMPLES), event.get("grid", 0)
@@ -378,7 +457,7 @@ class SampleLedger:
         freed = [s for m, lease in issued.leases.items() if m not in keep for s in lease.spans]
         if freed:  # without freed samples, the epoch may be complete and no longer in `free`
             self.free[issued.data_epoch] = merge_spans((*self.free[issued.data_epoch], *freed))
-        return RoundLeases(issued.data_epoch, {m: k for m, k in issued.leases.items() if m in keep})
+        return replace(issued, leases={m: k for m, k in issued.leases.items() if m in keep})
 
     def _finalize_before(self, before: int) -> None:
         for number in sorted(n for n in self.provisional if n < before):

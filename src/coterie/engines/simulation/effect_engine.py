@@ -105,9 +105,9 @@ class EffectEngine(VirtualTimeEngine):
             if agent.worker is not None:
                 self._finished_workers[name] = agent.worker
             del self._agents[name]
-        elif (
-            agent.main_coroutine is not None and agent.main_coroutine.waits_for == "background sync"
-        ):
+            return
+        agent.background_ended_s = self._now_s
+        if agent.main_coroutine is not None and agent.main_coroutine.waits_for == "background sync":
             agent.background_sync = None
             self._resume(name, agent.main_coroutine, result)
 
@@ -116,11 +116,12 @@ class EffectEngine(VirtualTimeEngine):
     ) -> Any:
         """Return an effect's result, or PENDING if it takes time or needs other agents."""
         match effect:
-            case effects.Now():
+            case effects.Now() | effects.WallTime():
                 return self._now_s
+            case effects.CollectiveEndTime():
+                return agent.background_ended_s
             case effects.SendMessage(message):
-                self._send_to_coordinator(name, message)
-                return None
+                return self._send_to_coordinator(name, message)
             case effects.SendInBackground(make):
                 for message in make():
                     self._send_to_coordinator(name, message)
@@ -130,8 +131,7 @@ class EffectEngine(VirtualTimeEngine):
             case effects.AbandonCollective(handle):
                 agent.background_sync = None
                 handle.schedule_version += 1
-                self._transport.withdraw(name)
-                return None
+                return self._transport.withdraw(name)
             case effects.ReceiveMessage():
                 coroutine.waits_for = "message"
                 return agent.inbox.popleft() if agent.inbox else PENDING
@@ -179,6 +179,8 @@ class EffectEngine(VirtualTimeEngine):
 
                 self._schedule(0.0, lambda: self._run_in_agent(name, begin, is_internal=True))
                 return background_sync
+            case effects.PollCollective(handle):
+                return handle is not None and handle.is_done
             case effects.FinishCollective(handle):
                 coroutine.waits_for = "background sync"
                 return handle.result if handle.is_done else PENDING

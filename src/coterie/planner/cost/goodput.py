@@ -5,12 +5,13 @@ Agent i has the batch share bᵢ, the overhead aᵢ and the time per sample cᵢ
     step_s            = max(aᵢ + cᵢ · bᵢ)
     rounds            = ⌈num_train / (steps_per_sync · Σ bᵢ)⌉ per epoch
     samples_per_round = num_train / rounds
-    round_s           = samples_per_round / Σ bᵢ · step_s + exchange_s − hidden_s
+    round_s           = samples_per_round / Σ bᵢ · step_s + exchange_s − hidden_s + waiting_s
     survival          = exp(−Σ failures_per_sᵢ · round_s)
     goodput           = samples_per_round / round_s · efficiency · survival
 
 `communication` predicts `exchange_s` and `hidden_s`, and `statistical_efficiency` estimates the
-progress per sample. Asynchronous strategies have no common round, and use `predict_asynchronous`.
+progress per sample. `round_errors` gives the waiting, and a measured correction of `round_s`.
+Asynchronous strategies have no common round, and use `predict_asynchronous`.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import NamedTuple
 from coterie.errors import JobError
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.communication import (
+    CORE_S_PER_BYTE,
     SERVER_BYTES_PER_S,
     SERVER_SYNC_S,
     Cohort,
@@ -38,6 +40,7 @@ from coterie.planner.cost.communication import (
     transfer_times_s,
 )
 from coterie.planner.cost.memory import with_strategy_memory
+from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_fraction
 from coterie.planner.cost.statistical_efficiency import conservative_efficiency
 from coterie.planner.partition.batch_shares import (
     batch_capacity,
@@ -50,9 +53,11 @@ from coterie.planner.partition.batch_shares import (
 from coterie.planner.partition.pipelines import pipeline_shares
 from coterie.sync.exchange import LinkSpeed
 from coterie.sync.groups import Pipeline
+from coterie.sync.sample_queues import LAST_ROUND_LENGTH
 from coterie.sync.strategy import Strategy
+from coterie.sync.transforms import OVERLAP_COST
 from coterie.types import Layout
-from coterie.world import Device, Link, Option, World
+from coterie.world import FIRST_SYNC_OVERHEAD_S, Device, Link, Option, World
 
 
 def sizes_to_time(batch: int) -> tuple[int, int]:
@@ -118,23 +123,48 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
     num_rounds = math.ceil(cohort.world.num_train / (profile.steps_per_sync * cohort.batch))
     samples_per_round = cohort.world.num_train / num_rounds
     one_step_s, transfer_s = step_s(profile, cohort), transfer_times_s(profile, cohort)
-    sync_overhead_s = cohort.world.meeting_s if cohort.num_members > 1 else 0.0
+    sync_overhead_s = _sync_overhead_s(profile, cohort)
     packing_s = codec_s(profile, cohort.num_members, cohort.min_cores)
     exchange_s = mean_s(transfer_s) + packing_s + core_wait_s(profile, cohort) + sync_overhead_s
     overlapped_s = hidden_s(profile, transfer_s, one_step_s)
     if profile.overlap_steps:  # an epoch's last synchronisation cannot overlap
         overlapped_s *= 1 - 1 / num_rounds
-    round_s = samples_per_round / cohort.batch * one_step_s + exchange_s - overlapped_s
+    compute_s = samples_per_round / cohort.batch * one_step_s
+    waiting_s = _waiting_s(profile, cohort, compute_s, num_rounds)
+    factor = time_factor(cohort.world, round_kind(profile.strategy, cohort.num_members))
+    round_s = factor * (compute_s + exchange_s - overlapped_s + waiting_s)
+    lateness = overlapped_s / compute_s if profile.strategy.is_timed else 0.0
     return Option(
         strategy=profile.text,
         shares=cohort.shares,
         round_s=round_s,
         exchange_s=exchange_s,
         samples_per_round=samples_per_round,
-        efficiency=conservative_efficiency(profile, cohort),
+        efficiency=conservative_efficiency(profile, cohort) / (1 + OVERLAP_COST * lateness),
         survival=math.exp(-cohort.failures_per_s * round_s),
         hidden_s=overlapped_s,
+        waiting_s=waiting_s,
     )
+
+
+def _sync_overhead_s(profile: StrategyProfile, cohort: Cohort) -> float:
+    """Return the time of a synchronisation beyond its transfer and its codec.
+
+    The measured time includes waiting. A timed round only pays for the CPU that its exchange uses.
+    """
+    if profile.strategy.is_timed:
+        return FIRST_SYNC_OVERHEAD_S + CORE_S_PER_BYTE * profile.shared_payload.num_bytes
+    return cohort.world.meeting_s if cohort.num_members > 1 else 0.0
+
+
+def _waiting_s(
+    profile: StrategyProfile, cohort: Cohort, compute_s: float, num_rounds: int
+) -> float:
+    """Predict how long agents wait in a round for the one that happens to be slowest."""
+    waiting_s = compute_s * waiting_fraction(cohort.world.fluctuation, cohort.num_members)
+    if profile.strategy.is_timed:  # Agents wait only in the last round of an epoch.
+        return waiting_s * LAST_ROUND_LENGTH / (num_rounds - 1 + LAST_ROUND_LENGTH)
+    return waiting_s
 
 
 def are_shares_even(world: World, strategy: Strategy) -> bool:

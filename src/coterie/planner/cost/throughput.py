@@ -144,6 +144,7 @@ class ThroughputMeter:
             self.by_arm[self.arm].evaluation_s += self._pending_evaluation_s
             if self.arm != "equal":
                 self.by_decision[self.decision].add(*interval)
+                self.by_decision[self.decision].evaluation_s += self._pending_evaluation_s
         self._last, self._pending_evaluation_s = (now_s, num_samples, num_rounds), 0.0
 
     def recent_samples_per_s(self) -> float | None:

@@ -93,12 +93,15 @@ class SampleCache:
         """Return the source's description of some data."""
         return self._call(lambda: self._request({"key": key})[0])
 
-    def plan(self, batches: Iterable[RemoteBatch]) -> None:
+    def plan(self, batches: Iterable[RemoteBatch], replaces: bool = False) -> None:
         """Prefetch batches that will be read in this order. The thread iterates over them."""
 
         def add() -> None:
             wanted = [(store, indices) for store, indices in batches if not store.varies]
             with self._changed:
+                if replaces:
+                    self._planned.clear()
+                    self._prefetched.clear()
                 self._planned.extend(wanted)
 
         self._submit(add)

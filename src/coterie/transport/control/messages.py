@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 
 from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
-from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
+from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.message_base import (
@@ -124,6 +124,7 @@ class TaskReady(WireMessage):
     max_steps: Count = 0  # after which a script's loop ends, if that is known
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
+    fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
 
 
 class JobRefused(WireMessage):
@@ -214,6 +215,7 @@ class RoundReport(WireMessage):
     learning_rate: float | None = None  # the first parameter group's rate
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
+    trained: dict[str, tuple[Span, ...]] | None = None  # each agent's positions in a timed round
 
 
 class Reconnected(WireMessage):
@@ -408,10 +410,14 @@ class Block(WireMessage):
     least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
     grid: int = 0  # the positions of a step, if steps follow the batches of a script's loader
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
+    first_step: int | None = None  # the run's steps before this block, if its rounds are timed
+    round_s: float = 0.0  # the predicted length of a timed round
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
         """The leases of each round, by agent."""
+        if self.first_step is not None:
+            return cut_timed_block(self.spans, self.shares, self.every)
         return cut_block(
             self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
         )

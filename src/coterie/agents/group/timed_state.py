@@ -1,0 +1,78 @@
+"""What an agent remembers between timed rounds: the queues, the speeds and a common clock.
+
+The shape suffix N stands for the trainable parameters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from coterie.leases import Span, count_positions, count_steps, split_spans
+from coterie.sync.sample_queues import Queues, round_fraction
+from coterie.training.learner import ModelLearner
+from coterie.training.step_schedule import StepSchedule
+from coterie.transport.control.messages import Block
+
+
+class TimedBlock:
+    """One agent's progress through a block of timed rounds."""
+
+    def __init__(self, order: Block, name: str, learner: ModelLearner) -> None:
+        assert order.first_step is not None
+        self.order, self.name, self.schedule = order, name, StepSchedule(learner)
+        self.share, self.batch = order.shares.get(name, 1), sum(order.shares.values())
+        self.last_round = order.first_round + len(order.rounds) - 1
+        self.first_step, self.num_samples = order.first_step, count_positions(order.spans)
+        self.last_step = self.first_step + count_steps(self.num_samples, self.batch)
+        # The queues and their total size are those after the last committed round.
+        self.queues: Queues = {agent: lease.spans for agent, lease in order.rounds[0].items()}
+        self.num_left = self.num_samples
+        self.num_taken = 0  # from this agent's queue since then
+        self.num_reserved = 0  # what it may take in a round until the previous result arrives
+
+    @property
+    def own_spans(self) -> tuple[Span, ...]:
+        """The positions in this agent's queue that it has not trained on yet."""
+        return split_spans(self.queues.get(self.name, ()), self.num_taken)[1]
+
+    @property
+    def committed_step(self) -> int:
+        """The number of steps that the run has committed, as the coordinator counts them."""
+        return self.last_step - count_steps(self.num_left, self.batch)
+
+    def estimated_step(self, own_fraction: float) -> int:
+        """Estimate the group's step, if this agent trains a given fraction of all samples."""
+        num_trained = self.num_samples - self.num_left + self.num_taken / own_fraction
+        return min(self.last_step - 1, self.first_step + round(num_trained / self.batch))
+
+    def fraction_of(self, round_number: int) -> float:
+        """Return a round's fraction of the time that is left when it begins."""
+        return round_fraction(self.last_round - round_number + 1)
+
+
+@dataclass
+class RoundClock:
+    """The timing of one group's rounds.
+
+    The machines' clocks need not agree. All agents receive a result at about the same moment, and
+    they tell each other their times relative to that moment.
+    """
+
+    group_version: int = -1
+    anchor_s: float = 0.0  # when the last result arrived
+    began_s: float = 0.0  # when the group began its current round
+    speeds: Mapping[str, float] = field(default_factory=dict)  # samples per second, by agent
+    changing_buffers: set[int] | None = None  # None until the first round has shown them
+    open_blocks: list[TimedBlock] = field(default_factory=list)  # with uncommitted rounds
+    sent_params_N: Tensor | None = None  # the local parameters at the end of the pending round
+    sent_buffers: list[Tensor] = field(default_factory=list)
+    sent_at_s: float = 0.0
+
+    def discard_open_rounds(self) -> None:
+        """Forget the steps since the last committed round."""
+        if self.open_blocks:
+            self.open_blocks[0].schedule.rewind_to(self.open_blocks[0].committed_step)
+        self.open_blocks, self.sent_params_N = [], None

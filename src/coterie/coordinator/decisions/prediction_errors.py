@@ -1,0 +1,45 @@
+"""Compares the agents' reports with the planner's estimates, so that later predictions improve."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from coterie.coordinator.state.run_state import Run
+from coterie.planner.cost.goodput import predict
+from coterie.planner.cost.round_errors import round_kind
+from coterie.planner.cost.throughput import Throughput
+from coterie.transport.control.messages import RoundReport
+
+MIN_INTERVAL_S, MIN_ROUNDS = 1.0, 3  # of an interval whose duration is compared
+
+
+def record_fluctuation(run: Run, name: str, report: RoundReport) -> None:
+    """Record how far a report's steps deviate from the agent's estimated speed."""
+    member, strategy = run.membership.members.get(name), run.planning.strategy
+    if member is None or member.device is None or strategy is None or strategy.worker_grouping:
+        return
+    device = member.device
+    expected_s = report.num_steps * device.overhead_s + report.num_samples * device.per_sample_s
+    if expected_s > 0 and 0 < (ratio := report.compute_s / expected_s) < math.inf:
+        run.measurements.fluctuation.add(name, ratio, report.cohort)
+
+
+def record_prediction_error(run: Run) -> None:
+    """Compare the plan's recent throughput with what the updated estimates predict."""
+    measurements, plan, strategy = run.measurements, run.planning.plan, run.planning.strategy
+    if plan is None or strategy is None or run.layout is None or run.planning.is_asynchronous:
+        return
+    number = measurements.throughput.decision
+    now = measurements.throughput.by_decision[number]
+    before = measurements.compared_throughput.get(number, Throughput())
+    seconds = (now.seconds - now.evaluation_s) - (before.seconds - before.evaluation_s)
+    num_samples = now.num_samples - before.num_samples
+    if seconds < MIN_INTERVAL_S or now.num_rounds - before.num_rounds < MIN_ROUNDS:
+        return
+    measurements.compared_throughput = {number: replace(now)}
+    world = replace(run.world.subset(tuple(plan.shares)), time_factors=())
+    if num_samples > 0 and len(world.devices) == len(plan.shares):
+        predicted_per_s = predict(world, run.layout, strategy, plan.shares).throughput_per_s
+        kind = round_kind(strategy, len(plan.shares))
+        measurements.prediction_errors.add(kind, seconds * predicted_per_s / num_samples)

@@ -1,0 +1,34 @@
+"""Lets a learner's step count and per-step schedule follow a group instead of its own steps."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+from coterie.training.learner import ModelLearner
+
+
+class StepSchedule:
+    """Advances a learner's schedule, and can return to the step at which it was created."""
+
+    def __init__(self, learner: ModelLearner) -> None:
+        self._learner, self._first_step = learner, learner.num_steps
+        self._scheduler = learner.scheduler if learner.setup.scheduler_every == "step" else None
+        if self._scheduler is not None:
+            groups = learner.optimizer.param_groups
+            settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
+            self._saved = deepcopy((self._scheduler.state_dict(), settings))
+
+    def advance_to(self, num_steps: int) -> None:
+        """Count steps until there are at least `num_steps`."""
+        for _ in range(num_steps - self._learner.num_steps):
+            self._learner.count_step()
+
+    def rewind_to(self, num_steps: int) -> None:
+        """Undo the steps after `num_steps`, which will be trained again."""
+        self._learner.progress.num_steps = self._first_step
+        if self._scheduler is not None:
+            state, settings = deepcopy(self._saved)
+            self._scheduler.load_state_dict(state)
+            for group, saved in zip(self._learner.optimizer.param_groups, settings, strict=True):
+                group.update(saved)
+        self.advance_to(num_steps)

@@ -1,0 +1,263 @@
+"""Rounds that end by the clock, in virtual time: samples, schedules, faults and the planner."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from coterie.agents.group import step
+from coterie.engines.simulation.faults import Fault
+from coterie.errors import JobError, StrategyError
+from coterie.planner.deterministic import check_deterministic, check_script_strategy
+from coterie.planner.exact import check_exact
+from coterie.runs.audit import audit
+from coterie.runs.checkpoint_writer import ResumeState
+from coterie.sync.parser import parse
+from coterie.tasks.reinforcement import DQN, PPO
+from coterie.tasks.supervised import Supervised
+from coterie.training.learner import LearnerSetup
+from coterie.world import Device, Link, World
+from tests.engines.simulation.test_simulation import job
+from tests.support.simulate import simulate
+
+NUM_TRAIN, BATCH = 475, 12
+TIMED = "chain(Timed(5), Reduce(), Outer(1.0))"
+
+
+class Counter(nn.Module):
+    """Has one parameter for each sample, which SGD raises by 1 when it trains on that sample."""
+
+    def __init__(self):
+        super().__init__()
+        self.counts = nn.Parameter(torch.zeros(NUM_TRAIN))
+
+    def forward(self, indices):
+        return self.counts[indices]
+
+
+def counting(**options):
+    pairs = TensorDataset(torch.arange(NUM_TRAIN), torch.arange(NUM_TRAIN))
+    task = Supervised("count", Counter, pairs, pairs, lambda counts, _: -counts.sum())
+    return LearnerSetup(task, partial(torch.optim.SGD, lr=1.0), **options)
+
+
+def world(names="abc", latency_s=0.005):
+    devices = tuple(Device(name, 0.002, 0.02) for name in names)
+    links = tuple(Link(a, b, latency_s, 1e9) for a in names for b in names if a < b)
+    return World(devices, links, BATCH, NUM_TRAIN)
+
+
+def timed_job(**given):
+    agents = {"use_all": True}
+    defaults = {"strategy": TIMED, "batch": BATCH, "until": {"epochs": 3}, "agents": agents}
+    return job(**defaults | given)
+
+
+def competing(seed, until_s=15.0, name="a"):
+    """Halve an agent's speed at random moments."""
+    rng, faults, now_s = random.Random(seed), [], 2.0
+    while now_s < until_s:
+        now_s += rng.uniform(0.3, 2.0)
+        faults.append(Fault(name, now_s, kind="slow", factor=0.5 if len(faults) % 2 else 2.0))
+    return faults
+
+
+def random_faults(seed):
+    rng = random.Random(seed)
+    faults, victims = competing(seed), rng.sample("abc", 2)
+    for name in victims:
+        kind = rng.choice(["kill", "kill", "cut", "stop"])
+        faults.append(Fault(name, rng.uniform(2.5, 14), rng.choice([0.3, 1.0, 6.0]), kind))
+    near_s = faults[-1].at_s + rng.uniform(-0.3, 0.3)
+    return [*faults, Fault("", rng.choice([near_s, rng.uniform(3, 14)]), 0.4, "coordinator")]
+
+
+def of_kind(result, kind):
+    return [event for event in result.events if event["kind"] == kind]
+
+
+def final_workers(result):
+    assert not of_kind(result, "error")
+    return [result.workers[name] for name in result.checkpoints[-1].meta["members"]]
+
+
+def assert_weights_match_the_log(events, workers):
+    """Check that the model holds each logged sample once, weighted by its agent's work."""
+    expected = torch.zeros(NUM_TRAIN)
+    for event in (event for event in events if event["kind"] == "committed"):
+        order = partial(workers[0].sample_order.indices, event["data_epoch"])
+        by_agent = [order(spans) for spans in event["leases"].values()]
+        for indices in by_agent:
+            expected[indices] += len(indices) / sum(map(len, by_agent))
+    for worker in workers:
+        torch.testing.assert_close(worker.learner.vector(), expected, atol=1e-4, rtol=0)
+    assert audit(events).is_exact
+    assert sorted(audit(events).epochs) == [0, 1, 2]
+
+
+def seeds(num_quick, num):
+    marks = [()] * num_quick + [(pytest.mark.long, pytest.mark.processes)] * (num - num_quick)
+    return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
+
+
+@pytest.mark.parametrize("seed", seeds(4, 120))
+def test_every_sample_enters_the_model_once_despite_faults(seed):
+    given = timed_job(score_every=1 + seed % 3, checkpoint_every_s=3.0)
+    links = world(latency_s=[0.005, 0.08][seed % 2])
+    result = simulate(given, counting(), links, random_faults(seed))
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_an_agent_that_missed_a_result_receives_it(monkeypatch):
+    exchange, missed = step.exchange, []
+
+    def lose_result(member, pending):
+        agreement = yield from exchange(member, pending)
+        if member.name == "b" and member.committed_round in (1, 5):
+            missed.append(member.committed_round)
+            raise step.Aborted("the connection broke")
+        return agreement
+
+    monkeypatch.setattr(step, "exchange", lose_result)
+    result = simulate(timed_job(), counting(), world(), competing(0))
+    assert missed == [1, 5]
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+@pytest.mark.parametrize("seed", seeds(1, 10))
+def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
+    first = simulate(timed_job(checkpoint_every_s=1.0), counting(), world(), random_faults(seed))
+    saved = next(each for each in first.checkpoints[::-1] if any(each.meta["free"].values()))
+    resume = ResumeState(saved.files, saved.meta)
+    second = simulate(timed_job(), counting(), world("ad"), competing(seed), resume)
+    kept = [e for e in of_kind(first, "committed") if e["last_round"] <= saved.meta["round"]]
+    epochs = [e for e in of_kind(first, "epoch") if e["data_epoch"] < saved.meta["num_epochs"]]
+    assert_weights_match_the_log([*second.events, *kept, *epochs], final_workers(second))
+
+
+@pytest.mark.parametrize("seed", seeds(2, 20))
+def test_a_schedule_follows_the_group_and_ends_with_the_last_step(seed):
+    scheduler = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=1.0, total_steps=93)
+    setup = counting(scheduler=scheduler, scheduler_every="step")
+    result = simulate(timed_job(until={"steps": 93}), setup, world(), random_faults(seed))
+    assert result.summary["steps"] == 93
+    assert {each.learner.scheduler.last_epoch for each in final_workers(result)} == {93}
+
+
+def test_a_round_with_an_invalid_loss_is_trained_again(monkeypatch):
+    setup, calls = counting(), iter(range(10**6))
+    loss = Supervised.loss
+
+    def sometimes_invalid(task, model, batch):
+        is_invalid = model.counts.sum() > 200 and next(calls) % 41 == 0
+        return loss(task, model, batch) * (torch.nan if is_invalid else 1)
+
+    monkeypatch.setattr(Supervised, "loss", sometimes_invalid)
+    result = simulate(timed_job(), setup, world())
+    assert of_kind(result, "offence")
+    assert_weights_match_the_log(result.events, final_workers(result))
+
+
+def test_agents_agree_on_batch_statistics_with_compression_and_momentum():
+    inputs = 3 + torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
+    pairs = TensorDataset(inputs, inputs.argmax(1))
+    task = Supervised("bn", nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4)), pairs, pairs)
+    strategy = "chain(Timed(5), ErrorFeedback(Int8()), Reduce(), Outer(0.7, 0.5, nesterov=True))"
+    setup = LearnerSetup(task, partial(torch.optim.SGD, lr=0.2))
+    result = simulate(timed_job(strategy=strategy), setup, world(), random_faults(1))
+    first, *others = (each.learner.model[0].running_mean for each in final_workers(result))
+    assert all(torch.equal(first, other) for other in others)
+    assert first.tolist() == pytest.approx([3] * 4, abs=0.3)
+    assert result.summary["metrics"]["test_loss"] < 0.7
+
+
+@pytest.mark.parametrize("algorithm", [partial(PPO, n_epochs=1, minibatches=1), DQN])
+def test_reinforcement_learning_takes_each_environment_step_once(algorithm):
+    task = algorithm("CartPole-v1", num_environments=2, steps_per_epoch=240, test_episodes=1)
+    setup = LearnerSetup(task, torch.optim.Adam)
+    result = simulate(timed_job(until={"epochs": 1}), setup, world("ab"), competing(0))
+    assert sum(event["num_samples"] for event in of_kind(result, "work")) == 240
+    assert len({each.digest() for each in final_workers(result)}) == 1
+
+
+def waiting_fraction(result):
+    waited_s = sum(event["exchange_s"] for event in of_kind(result, "work"))
+    return waited_s / (waited_s + sum(event["compute_s"] for event in of_kind(result, "work")))
+
+
+def test_agents_hardly_wait_beside_a_competing_program():
+    timed, fixed = (
+        waiting_fraction(simulate(timed_job(strategy=s), counting(), world("ab"), competing(0, 30)))
+        for s in (TIMED, "local-sgd(5)")
+    )
+    assert timed < 0.03 < 0.12 < fixed
+
+
+@pytest.mark.parametrize(
+    ("fluctuates", "given", "is_chosen"),
+    [(True, {}, True), (False, {}, False), (True, {"exact": True}, False)],
+)
+def test_auto_chooses_timed_rounds_only_if_speeds_fluctuate(fluctuates, given, is_chosen):
+    faults = competing(0, 30) if fluctuates else ()
+    result = simulate(timed_job(strategy="auto", **given), counting(), world("ab", 0.02), faults)
+    assert ("Timed" in result.summary["strategy"]) == is_chosen
+    assert audit(result.events).is_exact
+
+
+@pytest.mark.parametrize("seed", seeds(1, 40))
+def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(seed):
+    faults = [replace(f, at_s=f.at_s + 5) for f in random_faults(seed) if f.kind != "slow"]
+    given = timed_job(strategy="auto", until={"epochs": 5})
+    result = simulate(given, counting(), world(), [*faults, *competing(seed, 30)])
+    assert len({each.digest() for each in final_workers(result)}) == 1
+    assert audit(result.events).is_exact
+    assert result.summary["epochs"] == 5
+
+
+def test_a_task_that_needs_fixed_rounds_never_gets_timed_ones():
+    class FallingSGD(torch.optim.SGD):
+        rates_fall = True
+
+    setup = replace(counting(), optimizer=FallingSGD)
+    refused = simulate(timed_job(), setup, world("ab"))
+    assert "Replace `Timed` with `Every`" in of_kind(refused, "error")[0]["text"]
+    assert not of_kind(refused, "block")
+    free = simulate(timed_job(strategy="auto"), setup, world("ab", 0.02), competing(0, 30))
+    assert "Timed" not in str(of_kind(free, "decision"))
+
+
+@pytest.mark.parametrize("check", [check_deterministic, check_exact, check_script_strategy])
+def test_repeatable_runs_exact_runs_and_scripts_refuse_timed_rounds(check):
+    with pytest.raises((JobError, StrategyError)):
+        check(parse(TIMED))
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["Timed(8, overlap=1), Reduce()", "Timed(8), Push()", "Timed(8), Even(), Reduce()"],
+)
+def test_unsuitable_transforms_are_refused(text):
+    with pytest.raises(StrategyError, match="Timed"):
+        parse(f"chain({text}, Outer(1.0))")
+
+
+def test_the_planner_corrects_a_lasting_prediction_error(monkeypatch):
+    finish_round = step.finish_round
+
+    def with_unreported_work(*arguments):
+        yield from finish_round(*arguments)
+        yield step.effects.Compute(lambda: None, (8,))
+
+    monkeypatch.setattr(step, "finish_round", with_unreported_work)
+    given = timed_job(strategy="local-sgd(4)", until={"epochs": 6}, score_every=6)
+    result = simulate(given, counting(), world(), [Fault("a", 18.0, kind="slow", factor=2.0)])
+    first, *_, last = of_kind(result, "outcome")
+    assert first["error"] > 0.3
+    assert of_kind(result, "decision")[-1]["world"]["time_factors"][0][1] > 1.3
+    assert abs(last["error"]) < first["error"] / 2
