@@ -1,72 +1,105 @@
 """Compare two equal agents with two independent PyTorch processes, and with DDP.
 
 Each process takes half of a batch. Throughput is measured from the second epoch on, and includes
-evaluations and checkpoints. "bound" is what the independent processes would reach if they only
-waited
-for each other every 16 steps. Start-up is compared with importing torch and the model's module.
+Coterie's evaluations and checkpoints. The machine's speed drifts, so the independent processes run
+directly before and after Coterie. DDP gives the held-out loss of synchronous training.
 
-The machine's speed drifts between runs. "without drift" avoids that: it is the fraction of time in
-which agents compute, divided by the ratio of an agent's step to a plain step in the same process.
+In a case such as "cnn+competitor", each process is pinned to a core, and another program takes half
+of the first core at random moments. The independent processes then show the available capacity.
+
+The second table accounts for the whole gap. Its four fractions of time add up to 1, and
+speed ÷ plain = computing ÷ step ratio ÷ interference. The step ratio compares an agent's step with
+a plain one in the same process. Interference is the remainder: the coordinator and the exchange
+threads take CPU time during steps, and the machine drifts.
 """
 
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 import yaml
 from torch.utils.data import DataLoader, TensorDataset
 
+import coterie
 from benchmarks.common.images import clothes
-from benchmarks.common.report import make_parser, print_table
+from benchmarks.common.report import Results, make_parser, print_table, progress
 from benchmarks.training import small_networks
 from coterie.config.job import load_job
+from coterie.runs.audit import audit
 from coterie.runs.event_log import read
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 
-BATCH, NUM_EPOCHS, NUM_TEST = 128, 5, 256
-NUM_TRAIN = {"mlp": 59_648, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
-BOUND_STEPS, NUM_PAIRED_STEPS = 16, 100
+CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
+BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 6, 3, 256
+NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
+NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
 ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}
+GOALS = ("speed ÷ plain", "computing", "DDP ÷ plain", "loss", "DDP's loss", "audit", "final plan")
+TIMES = ("computing", "exchanging or waiting", "evaluating", "awaiting orders")
+GAP = (*TIMES, "step ratio", "interference", "agents' CPU use", "timed blocks")
+
+Row = dict[str, Any]
 
 
-class Timing(NamedTuple):
-    start_s: float  # from the command to the first step
-    samples_per_s: float
-    busy_fraction: float  # time spent computing; for plain processes, the bound
+@contextmanager
+def competitor(seed: int) -> Iterator[None]:
+    """Keep the first core busy for half of the time, in bursts of random length."""
+    has_ended, rng = threading.Event(), random.Random(seed)
+
+    def compete() -> None:
+        os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})  # only this thread
+        while not has_ended.wait(burst_s := rng.uniform(0.3, 1.5)):
+            until_s = time.monotonic() + burst_s
+            while time.monotonic() < until_s:
+                continue
+
+    thread = threading.Thread(target=compete)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
-def import_s(folder: Path) -> float:
-    began_s = time.time()
-    command = [sys.executable, "-c", "import os, small_networks; os._exit(0)"]
-    subprocess.run(command, cwd=folder, check=True, env=ONE_THREAD)
-    return time.time() - began_s
+def pin(pids: Sequence[int]) -> None:
+    """Give the main thread of each process a core of its own."""
+    for pid, core in zip(pids, sorted(os.sched_getaffinity(0)), strict=False):
+        os.sched_setaffinity(pid, {core})
 
 
-def plain(kind: str, folder: Path, is_ddp: bool = False) -> Timing:
-    sizes = BATCH // 2, NUM_TRAIN[kind] // 2, NUM_EPOCHS
-    command, began_s = [sys.executable, "small_networks.py", kind, *map(str, sizes)], time.time()
+def plain(kind: str, folder: Path, is_pinned: bool, is_ddp: bool = False) -> tuple[float, float]:
+    """Return the samples per second of two plain processes while both run, and DDP's loss."""
+    num_epochs = NUM_EPOCHS if is_ddp else NUM_PLAIN_EPOCHS
+    sizes = BATCH // 2, NUM_TRAIN[kind] // 2, num_epochs
+    command = [sys.executable, "small_networks.py", kind, *map(str, sizes)]
     (folder / small_networks.STORE.name).unlink(missing_ok=True)
     envs = [ONE_THREAD | ({"RANK": rank} if is_ddp else {}) for rank in "01"]
     both = [subprocess.Popen(command, cwd=folder, env=env, stdout=subprocess.PIPE) for env in envs]
-    ends_s = np.array([[*map(float, process.communicate()[0].split())] for process in both])
-    later_s = ends_s[:, ends_s.shape[1] // NUM_EPOCHS - 1 :]
-    per_s = ((NUM_EPOCHS - 1) * sizes[1] / (later_s[:, -1] - later_s[:, 0])).sum()
-    rounds_s = np.diff(later_s[:, ::BOUND_STEPS])
-    return Timing(ends_s[:, 0].max() - began_s, per_s, rounds_s.mean() / rounds_s.max(0).mean())
+    pin([process.pid for process in both] if is_pinned else [])
+    printed = np.array([[*map(float, process.communicate()[0].split())] for process in both])
+    ends_s = printed[:, :-1]
+    first_s, last_s = ends_s[:, NUM_WARMUP_STEPS].max(), ends_s[:, -1].min()
+    num_steps = ((first_s < ends_s) & (ends_s <= last_s)).sum()
+    return float(num_steps * sizes[0] / (last_s - first_s)), float(printed[0, -1])
 
 
-def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
-    """Time `coterie train`, and return the timing and its final plan."""
+def ours(kind: str, folder: Path, is_pinned: bool, strategy: str) -> list[Row]:
+    """Run `coterie train`, and return its events."""
     test = {"num": NUM_TEST, "start": NUM_TRAIN[kind]}
     job = {
         "name": kind,
@@ -80,18 +113,36 @@ def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
     }
     (folder / "job.yaml").write_text(yaml.safe_dump(job))
     shutil.rmtree(folder / "runs", ignore_errors=True)
-    command, began_s = [sys.executable, "-m", "coterie.cli", "train", "job.yaml"], time.time()
-    subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-    events = read(folder / "runs" / kind / "events.jsonl")
-    first_s = next(event["time_s"] for event in events if event["kind"] == "block")
-    scores = [event for event in events if event["kind"] == "scores"]
-    ends_s = [event["time_s"] for event in scores]
-    per_s = (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / (ends_s[-1] - ends_s[0])
-    (summary,) = (event for event in events if event["kind"] == "summary")
-    work = (e for e in events if e["kind"] == "work" and e["last_round"] > scores[0]["round"])
-    busy_fraction = sum(event["compute_s"] for event in work) / (2 * (ends_s[-1] - ends_s[0]))
-    chosen = f"{summary['strategy']} on {len(summary['shares'])}"
-    return Timing(first_s - began_s, per_s, busy_fraction), chosen
+    command = [sys.executable, "-m", "coterie.cli", "train", "job.yaml"]
+    log, pids = folder / "runs" / kind / "events.jsonl", set[int]()
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as process:
+        while is_pinned and len(pids) < 2 and process.poll() is None:
+            time.sleep(0.2)
+            events = read(log) if log.exists() else []
+            pids = {event["pid"] for event in events if event["kind"] == "agent" and "pid" in event}
+        pin(sorted(pids))
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
+    return list(read(log))
+
+
+def time_account(events: Sequence[Row]) -> tuple[float, Row]:
+    """Return the duration of all epochs but the first, and how the two agents spent it."""
+    first, *scores = (event for event in events if event["kind"] == "scores")
+    seconds = scores[-1]["time_s"] - first["time_s"]
+    work = [e for e in events if e["kind"] == "work" and e["last_round"] > first["round"]]
+    blocks = [e for e in events if e["kind"] == "block" and e["first_round"] > first["round"]]
+    compute, exchange, cpu = (
+        sum(event[key] for event in work) / (2 * seconds)
+        for key in ("compute_s", "exchange_s", "cpu_s")
+    )
+    fractions = compute, exchange, sum(event["seconds"] for event in scores) / seconds
+    return seconds, {
+        **dict(zip(TIMES, (*fractions, 1 - sum(fractions)), strict=True)),
+        "agents' CPU use": cpu,
+        "timed blocks": ["Timed" in event["strategy"] for event in blocks],
+        "final plan": f"{blocks[-1]['strategy']} on {len(blocks[-1]['shares'])}",
+    }
 
 
 def step_ratio(kind: str, folder: Path) -> float:
@@ -112,45 +163,47 @@ def step_ratio(kind: str, folder: Path) -> float:
     return float(np.median(ratios))
 
 
-def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
-    rows = []
-    for _ in range(num_turns):
-        floor_s, theirs = import_s(folder), plain(kind, folder)
-        own, text = ours(kind, folder, strategy)
-        ddp = plain(kind, folder, is_ddp=True)
-        rows.append(
-            {
-                "final plan": text,
-                "plain step, ms": 1e3 * BATCH / theirs.samples_per_s,
-                "speed ÷ plain": own.samples_per_s / theirs.samples_per_s,
-                "computing": own.busy_fraction,
-                "without drift": own.busy_fraction / step_ratio(kind, folder),
-                "bound": theirs.busy_fraction,
-                "DDP ÷ plain": ddp.samples_per_s / theirs.samples_per_s,
-                "start, s": own.start_s,
-                "start ÷ imports": own.start_s / floor_s,
-                "plain start ÷ imports": theirs.start_s / floor_s,
-                "DDP's start ÷ imports": ddp.start_s / floor_s,
-            }
-        )
-    figures = ({"figure": name, "value": value} for row in rows for name, value in row.items())
-    print_table(kind, figures, "figure")
+def compare(case: str, folder: Path, args: Any, turn: int) -> Row:
+    progress(case)
+    kind, competes = case.partition("+")[0], case.endswith("+competitor")
+    with competitor(turn) if competes else nullcontext():
+        before_per_s, _ = plain(kind, folder, competes)
+        events = ours(kind, folder, competes, args.strategy)
+        plain_per_s = (before_per_s + plain(kind, folder, competes)[0]) / 2
+        ddp = None if args.no_ddp else plain(kind, folder, competes, is_ddp=True)
+    seconds, account = time_account(events)
+    speed = (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / seconds / plain_per_s
+    ratio, model = step_ratio(kind, folder), coterie.load(folder / "runs" / kind, weights="last")
+    return {
+        "case": case,
+        "speed ÷ plain": speed,
+        **account,
+        "step ratio": ratio,
+        "interference": account["computing"] / ratio / speed,
+        "loss": small_networks.held_out_loss(model, *clothes().train.parts()),
+        "audit": audit(events).is_exact,
+        **({"DDP ÷ plain": ddp[0] / plain_per_s, "DDP's loss": ddp[1]} if ddp else {}),
+    }
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
-    parser.add_argument("models", nargs="*", default=list(small_networks.MODELS))
-    parser.add_argument("--turns", type=int, default=3)
+    parser = make_parser(__doc__, has_results=True)
+    parser.add_argument("cases", nargs="*", default=CASES)
+    parser.add_argument("--turns", type=int, default=1)
     parser.add_argument("--strategy", default="auto")
+    parser.add_argument("--no-ddp", action="store_true", help="skip the runs with DDP")
     parser.add_argument("--keep", type=Path, help="keep the last run in this folder")
     args = parser.parse_args()
+    results = Results(args, [])
     with tempfile.TemporaryDirectory() as name:
         folder = args.keep or Path(name)
-        folder.mkdir(parents=True, exist_ok=True)
-        shutil.copy(small_networks.__file__, folder)
-        torch.save(clothes().train.parts(), folder / small_networks.IMAGES.name)
-        for kind in args.models:
-            compare(kind, folder, args.strategy, args.turns)
+        for turn in range(0 if args.show else args.turns):
+            folder.mkdir(parents=True, exist_ok=True)
+            shutil.copy(small_networks.__file__, folder)
+            torch.save(clothes().train.parts(), folder / small_networks.IMAGES.name)
+            results.add(compare(case, folder, args, turn) for case in args.cases)
+    print_table("Two agents and two independent processes", results.measured, "case", GOALS)
+    print_table("Where the time goes", results.measured, "case", GAP)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """Four small Fashion-MNIST models, and a plain PyTorch loop that trains one of them.
 
 `python small_networks.py KIND BATCH SAMPLES EPOCHS` prints the time at which each step ended. If
-RANK
-is set, the process is one of two DDP ranks.
+RANK is set, the process is one of two DDP ranks, and the last number is its held-out loss.
+Otherwise that number is NaN.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 SIDE, WIDTH, NUM_CLASSES = 28, 64, 10
+NUM_HELD_OUT = 4_096  # the last images, which no model trains on
 LEARNING_RATE = 1e-3
 IMAGES = Path(__file__).with_name("images.pt")  # written by the benchmark
 STORE = Path(__file__).resolve().with_name("store")  # the rendezvous file of DDP
@@ -79,10 +80,18 @@ def step(net: nn.Module, optimizer: torch.optim.Optimizer, images: Tensor, label
     optimizer.step()
 
 
+@torch.no_grad()
+def held_out_loss(net: nn.Module, images: Tensor, labels: Tensor) -> float:
+    logits = torch.cat([net.eval()(batch / 255) for batch in images[-NUM_HELD_OUT:].split(128)])
+    return float(nn.functional.cross_entropy(logits, labels[-NUM_HELD_OUT:]))
+
+
 def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> None:
     torch.set_flush_denormal(True)  # as agents do
-    net, loader = model(kind), DataLoader(samples(num_samples), batch, shuffle=True)
-    if rank := os.environ.get("RANK"):
+    torch.manual_seed(0)
+    net, rank = model(kind), os.environ.get("RANK")
+    loader = DataLoader(samples(num_samples, int(rank or 0) * num_samples), batch, shuffle=True)
+    if rank:
         torch.distributed.init_process_group("gloo", STORE.as_uri(), rank=int(rank), world_size=2)
         net = DistributedDataParallel(net)
     optimizer, ends_s = torch.optim.Adam(net.parameters(), LEARNING_RATE), list[float]()
@@ -90,7 +99,8 @@ def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> Non
         for images, labels in loader:
             step(net, optimizer, images, labels)
             ends_s.append(time.time())
-    print(*ends_s, flush=True)
+    loss = held_out_loss(net, *torch.load(IMAGES, mmap=True)) if rank else torch.nan
+    print(*ends_s, loss, flush=True)
 
 
 if __name__ == "__main__":

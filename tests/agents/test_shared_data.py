@@ -14,6 +14,7 @@ from coterie.agents.runtime import effects
 from coterie.agents.shared_data import data_access
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.errors import Aborted, JobError
+from coterie.leases import Lease
 from coterie.tasks.kinds import load_task_data
 from coterie.tasks.sharing.cache import ENTRY_BYTES
 from coterie.tasks.sharing.codec import decode
@@ -67,6 +68,16 @@ def test_only_leased_samples_are_prefetched_and_only_into_half_of_the_cache(agen
     agent.learner.step(second)
     agent.learner.step(third)
     assert agent.requests.empty()
+
+
+def test_samples_that_are_taken_over_in_a_timed_round_are_prefetched(agent):
+    order = agent.learner.sample_order
+    fields = {"term": 1, "first_round": 1, "data_epoch": 0, "every": 1, "strategy": ""}
+    block = messages.Block(spans=((24, 48),), shares={"a": 4, "pi": 4}, first_step=3, **fields)
+    agent.inbox.put(block)
+    assert agent.requests.get(timeout=60) == order.indices(0, [(36, 48)])
+    agent.execute(effects.ReviseLease(block, Lease(((44, 48), (32, 36)), 4)))
+    assert agent.requests.get(timeout=60) == order.indices(0, [(32, 36)])
 
 
 def test_waits_end_on_urgent_messages(agent):

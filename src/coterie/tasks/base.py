@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch
@@ -78,6 +78,26 @@ class AccumulatingTask(IndexedTask, Protocol):
 
     def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
         """Yield the terms of the batch's mean loss. Each is backpropagated before the next."""
+
+
+@runtime_checkable
+class DivisibleTask(IndexedTask, Protocol):
+    """A task whose test batches can be evaluated on different agents."""
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether the two methods below give the result of `score`."""
+
+    def score_batches(
+        self, model: nn.Module, bounds: Sequence[int] = ()
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield the size and the output of each test batch, for a model in evaluation mode.
+
+        `bounds` selects the batches between these indices. By default, all are evaluated.
+        """
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        """Compute the metrics from the outputs of all batches."""
 
 
 @runtime_checkable

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise, starmap
 from typing import Any, ClassVar, Protocol, TypedDict, Unpack, runtime_checkable
 
 import torch
@@ -35,7 +36,7 @@ from coterie.tasks.loss_weights import (
     own_loss_weight,
 )
 from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
-from coterie.tasks.passes import as_map_style
+from coterie.tasks.passes import Streamed, as_map_style
 from coterie.tasks.samples import (
     Collate,
     MapStyle,
@@ -264,26 +265,45 @@ class Supervised(DatasetTask):
 
         Metrics receive CPU tensors.
         """
+        with eval_mode(model):
+            return self.combine_scores(output for _, output in self.score_batches(model))
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether agents can share an evaluation, which needs random access to the test set."""
+        return type(self).score is Supervised.score and not isinstance(self.test, Streamed)
+
+    def score_batches(
+        self, model: nn.Module, bounds: Sequence[int] = ()
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield each test batch's size with its summed loss, its weight and the metrics' inputs."""
+        test, keras_parts = ScoreBatches(self.test, self.collate), KerasParts(model)
+        ranges = starmap(range, pairwise(bounds))
+        selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
+        for num, data in selected if bounds else test:
+            loss, *outputs = self._evaluate_batch(model, data)
+            test.adapt([data, outputs], num)  # Large inputs have large activations.
+            weight = self.weight(model, Batch(data, num))  # 0 for a batch without labels
+            loss_sum = keras_parts.total_loss(loss).item() * weight if weight else 0.0
+            arguments = to_device(outputs, torch.device("cpu")) if self.metrics else ()
+            yield num, (loss_sum, weight, arguments)
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        """Compute the metrics and `test_loss` from the outputs of `score_batches`."""
         meters = {name: _as_meter(metric) for name, metric in self.metrics.items()}
         for name, meter in meters.items():
             self._call_metric(name, meter.reset)
         losses: list[float] = []
         weights: list[float] = []
-        test = ScoreBatches(self.test, self.collate)
-        keras_parts = KerasParts(model)
-        with eval_mode(model):
-            for num, data in test:
-                loss, *outputs = self._evaluate_batch(model, data)
-                test.adapt([data, outputs], num)  # Large inputs have large activations.
-                if weight := self.weight(model, Batch(data, num)):  # skip batches without labels
-                    losses.append(keras_parts.total_loss(loss).item() * weight)
-                    weights.append(weight)
-                predictions, targets = to_device(outputs, torch.device("cpu"))
-                for name, meter in meters.items():
-                    self._call_metric(name, meter.update, predictions, targets)
+        for loss_sum, weight, arguments in outputs:
+            losses.append(loss_sum)
+            weights.append(weight)
+            for name, meter in meters.items():
+                self._call_metric(name, meter.update, *arguments)
         found = {name: self._call_metric(name, meter.compute) for name, meter in meters.items()}
         scores = {name: _to_float(name, value) for name, value in found.items()}
-        return scores | {TEST_LOSS: math.fsum(losses) / math.fsum(weights) if weights else math.nan}
+        total = math.fsum(weights)
+        return scores | {TEST_LOSS: math.fsum(losses) / total if total else math.nan}
 
     def _call_metric(self, metric: str, method: Callable[..., Any], *arguments: Any) -> Any:
         """Call a metric's method, and raise UserCodeError if it fails."""

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from coterie.agents.frozen_weights import weights_to_send
+from coterie.agents.group.evaluation import evaluate
 from coterie.agents.group.fragment_client import (
     exchange_until,
     known_fragments,
@@ -182,22 +183,18 @@ class Worker(GroupMember):
     def _evaluate(self, order: Evaluate) -> effects.EffectGenerator[None]:
         """Evaluate the global parameters on the held-out data, even if the local ones differ."""
         yield from pull_latest_params(self)
-
-        def evaluate() -> dict[str, float]:
-            if (global_params_N := self.constrained_params()) is None:
-                return self.learner.score()
-            local_params_N = self.learner.vector()
-            self.learner.load_vector(global_params_N)
-            metrics = self.learner.score()
-            self.learner.load_vector(local_params_N)
-            return metrics
-
         began_s = yield effects.Now()
-        metrics = yield effects.ComputeMetrics(evaluate, (self.learner.task.num_train // 4,))
+        try:
+            if (evaluation := (yield from evaluate(self, order))) is None:
+                return
+        except Aborted:
+            yield from wait_for_membership(self)
+            return
+        metrics, batches = evaluation
         seconds = (yield effects.Now()) - began_s
         score = _score_if_best(metrics, order.wanted)
         scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
-        yield effects.SendMessage(Scores(round=self.committed_round, **scores))
+        yield effects.SendMessage(Scores(round=self.committed_round, batches=batches, **scores))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)

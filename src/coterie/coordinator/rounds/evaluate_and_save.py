@@ -33,12 +33,14 @@ from coterie.coordinator.state_cost import (
 )
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
+from coterie.planner.partition.evaluation import divide_evaluation
 from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint import describe_layout
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
+from coterie.world import World
 
 MAX_EVALUATION_FRACTION = 0.02  # the largest share of time for evaluations within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
@@ -133,9 +135,9 @@ def is_epoch_end_due(run: Run) -> bool:
 
 
 def evaluate(run: Run, trains_on: bool = False) -> Steps:
-    """Have the fastest agent evaluate the model. With `trains_on`, the others keep training.
+    """Evaluate the model. With `trains_on`, one agent does so while the others keep training.
 
-    Otherwise they wait for the result. To shorten that wait, the request is queued behind the
+    Otherwise all wait for the result. To shorten that wait, the request is queued behind the
     issued rounds, and the plan is checked during the evaluation.
     """
     if run.membership.is_aborted or not run.membership.group.members:
@@ -169,11 +171,14 @@ def _request_scores(run: Run) -> Wait:
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
+        bounds=_divide_evaluation(run, world, fastest),
         holds_best=can_best_wait(run),
         held_frozen=results.held_frozen,
         chunk_bytes=chunk_sizes_bytes(run, [fastest])[fastest],
     )
-    run.outbox.send(fastest, order)
+    evaluators = list(order.bounds) or [fastest]
+    for name in evaluators:
+        run.outbox.send(name, order)
 
     def is_done() -> bool:
         scores = results.scores
@@ -182,9 +187,20 @@ def _request_scores(run: Run) -> Wait:
     return Wait(
         lambda: run.membership.is_aborted or is_done(),
         "an agent to evaluate the model",
-        lambda: [fastest],
+        lambda: evaluators,
         expected_s=2 * old_scores.seconds if old_scores else 0.0,
     )
+
+
+def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[int, ...]]:
+    """Return each agent's test batches, or nothing if one agent should evaluate all of them."""
+    scores, strategy = run.results.undivided_scores, run.planning.strategy
+    if scores is None or scores.batches is None or strategy is None or run.job.deterministic:
+        return {}
+    if run.membership.server.is_used or not strategy.exchange.has_consensus:
+        return {}
+    with_data = (d.name for d in world.devices if d.data_s is None or d.name == first)
+    return divide_evaluation(world.subset(tuple(with_data)), *scores.batches, scores.seconds)
 
 
 def is_save_due(run: Run) -> bool:
@@ -329,6 +345,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
         return
     results = run.results
     results.scores = scores
+    results.undivided_scores = scores if scores.batches else results.undivided_scores
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})

@@ -106,6 +106,7 @@ class RunResults:
 
     def __init__(self) -> None:
         self.scores: Scores | None = None
+        self.undivided_scores: Scores | None = None  # the last ones that describe their batches
         self.last_scored_s, self.last_scored_epoch = 0.0, 0
         self.partial_checkpoint: PartialCheckpoint | None = None
         self.last_saved_s, self.last_saved_round = 0.0, 0

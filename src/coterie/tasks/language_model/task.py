@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -23,7 +25,7 @@ from coterie.machine.torch_device import best_device
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.language_model.attention import check_causal, enable_packing
-from coterie.tasks.language_model.loss import mean_loss, summed_losses
+from coterie.tasks.language_model.loss import summed_losses
 from coterie.tasks.language_model.model import (
     initialize_adapter,
     keep_only_adapter_in_state,
@@ -32,7 +34,7 @@ from coterie.tasks.language_model.model import (
     with_adapter,
 )
 from coterie.tasks.language_model.packing import count_labels
-from coterie.tasks.samples import read_samples
+from coterie.tasks.samples import eval_mode, read_samples
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.types import Batch
 
@@ -41,6 +43,8 @@ TOKEN_INPUTS = tuple(
     InputTensor(name=name, datatype="INT64", shape=(-1,))
     for name in ("input_ids", "attention_mask")
 )
+
+VALIDATION_BATCH_SIZE = 16
 
 
 class LanguageModel:
@@ -143,8 +147,28 @@ class LanguageModel:
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return the mean loss on the validation examples."""
-        examples = read_samples(self._validation, range(len(self._validation)))
-        return {TEST_LOSS: mean_loss(model, examples, self.dtype)}
+        with eval_mode(model):
+            return self.combine_scores(output for _, output in self.score_batches(model))
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether agents can share an evaluation, which they always can."""
+        return True
+
+    def score_batches(
+        self, model: nn.Module, bounds: Sequence[int] = ()
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield each validation batch's size with its summed loss and its number of labels."""
+        num = len(self._validation)
+        for start, stop in pairwise(bounds or (*range(0, num, VALIDATION_BATCH_SIZE), num)):
+            examples = read_samples(self._validation, range(start, stop))
+            loss_sum = math.fsum(map(float, summed_losses(model, examples, self.dtype)))
+            yield stop - start, (loss_sum, count_labels(examples))
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        """Compute the mean loss from the outputs of `score_batches`."""
+        losses, counts = zip(*outputs, strict=True)
+        return {TEST_LOSS: math.fsum(losses) / sum(counts)}
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
         """Return the hooks that clip the gradient."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 from pydantic import Field, model_validator
 
@@ -246,6 +246,13 @@ class Rejection(WireMessage):
     reason: str
 
 
+class ScoreBatchInfo(NamedTuple):
+    """The batches of an evaluation that could be divided among agents."""
+
+    bounds: tuple[Count, ...]  # the indices at which they begin and end
+    output_bytes: Count
+
+
 class Scores(WireMessage):
     """The evaluation metrics of the synchronised model after `round`."""
 
@@ -253,6 +260,7 @@ class Scores(WireMessage):
     round: Count
     metrics: dict[str, float]
     seconds: NonNegative
+    batches: ScoreBatchInfo | None = None  # if this agent evaluated all of them
     has_best_weights: bool = False  # If true, the weights follow as file chunks.
 
 
@@ -429,6 +437,8 @@ class Evaluate(WireMessage):
     kind: Literal["evaluate"] = "evaluate"
     group_version: int
     wanted: WantedWeights | None = None
+    # The bounds of each agent's test batches, if they are divided. The first agent responds.
+    bounds: dict[str, tuple[int, ...]] = Field(default_factory=dict)
     holds_best: bool = False  # whether to hold the weights until the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES

@@ -1,0 +1,64 @@
+"""Evaluations whose batches are divided among simulated agents."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from coterie.engines.simulation.faults import Fault
+from coterie.tasks.supervised import Supervised
+from tests.engines.simulation.test_simulation import INPUTS, TARGETS, job, setup, world
+from tests.engines.simulation.test_timed_rounds import of_kind
+from tests.support.simulate import simulate
+
+TEST_INPUTS = torch.randn(2_500, 4, generator=torch.Generator().manual_seed(3))
+
+
+def ordered_median(predictions, targets):
+    """Compute a metric that depends on all samples and on their order."""
+    return predictions[:, 0].cumsum(0).median()
+
+
+def evaluations(strategy="local-sgd(4)", faults=(), metric=ordered_median, **options):
+    """Check a run's last metrics against those of one agent, and return its `scores` events."""
+    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
+    test = TensorDataset(TEST_INPUTS, TEST_INPUTS[:, :3].argmax(1))
+    train = TensorDataset(INPUTS, TARGETS)
+    task = Supervised("t", model, train, test, metrics={"accuracy": metric}, **options)
+    given = job(strategy=strategy, until={"epochs": 2}, agents={"use_all": True})
+    result = simulate(given, setup(task=task), world("ab"), faults)
+    assert not of_kind(result, "error")
+    scores = of_kind(result, "scores")
+    worker = result.workers[scores[-1]["member"]]
+    worker.learner.load_vector(worker.global_params())
+    assert scores[-1]["metrics"] == worker.learner.score()
+    return scores
+
+
+@pytest.mark.parametrize("strategy", ["all-reduce", "chain(Timed(2), Reduce(), Outer(1.0))"])
+def test_a_divided_evaluation_is_shorter_and_gives_the_same_metrics(strategy):
+    alone, divided = evaluations(strategy)
+    assert divided["seconds"] < 0.8 * alone["seconds"]
+
+
+def test_outputs_of_a_model_with_other_buffers_are_not_used():
+    assert len(evaluations("chain(Every(4, overlap=1), Reduce(), Outer(1.0))")) == 2
+
+
+def test_outputs_that_cannot_be_sent_are_computed_by_the_first_agent():
+    scores = evaluations(
+        predict=lambda model, data: (model(data[0]), [SimpleNamespace(labels=data[1])]),
+        loss=lambda outputs, targets: nn.functional.cross_entropy(outputs, targets[0].labels),
+    )
+    assert len(scores) == 2
+
+
+@pytest.mark.parametrize(("killed", "survivor"), ["ab", "ba"])
+def test_an_evaluation_is_repeated_if_an_agent_is_lost(killed, survivor):
+    last = evaluations()[-1]
+    fault = Fault(killed, last["time_s"] - last["seconds"] / 2)
+    assert evaluations(faults=[fault])[-1]["member"] == survivor
