@@ -55,7 +55,7 @@ def evaluate(member: GroupMember, order: Evaluate) -> effects.EffectGenerator[Ev
 
 def _alone(member: GroupMember) -> Evaluation:
     """Evaluate all batches, and record them so that later evaluations can be divided."""
-    learner, task, bounds, sizes_bytes = member.learner, member.learner.task, [0], []
+    learner, task, bounds, sizes_bytes = member.learner, member.learner.task, [0], list[int]()
     if not (isinstance(task, DivisibleTask) and task.is_divisible):
         with _global_model(member):
             return learner.score(), None
