@@ -173,7 +173,7 @@ def compare(case: str, folder: Path, args: Any, turn: int) -> Row:
         ddp = None if args.no_ddp else plain(kind, folder, competes, is_ddp=True)
     seconds, account = time_account(events)
     speed = (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / seconds / plain_per_s
-    ratio, model = step_ratio(kind, folder), coterie.load(folder / "runs" / kind, "last")
+    ratio, model = step_ratio(kind, folder), coterie.load(folder / "runs" / kind, "latest")
     return {
         "case": case,
         "speed ÷ plain": speed,

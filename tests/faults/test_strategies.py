@@ -138,3 +138,14 @@ def test_an_asynchronous_run_survives_the_loss_of_members_server_and_coordinator
         assert not is_alive(server_pid)  # it can never wake up
     assert [desk.agent(name).pid for name in NAMES] == pids
     run.end()
+
+
+def test_timed_rounds_survive_the_loss_of_an_agent_and_of_the_coordinator(desk: Any) -> None:
+    run = Run(desk, "chain(Timed(4), Reduce(), Outer(1.0))")
+    run.kill(1)
+    before = run.last
+    psutil.Process(run.coordinator_pid).kill()
+    returned = run.await_event(before, kind="agent", state="returned")
+    run.await_event(returned + 20, kind="epoch")
+    run.end()
+    assert desk.finish(desk.start("audit", desk.runs / "small")).code == 0
