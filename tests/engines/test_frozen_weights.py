@@ -26,11 +26,9 @@ WIDTH = 150
 BASE_BYTES = 4 * WIDTH * WIDTH
 
 
-@pytest.fixture(autouse=True, params=["in memory", "on disk"])
-def small_base(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+@pytest.fixture(autouse=True)
+def small_base(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frozen_weights, "MIN_FROZEN_BYTES", BASE_BYTES)
-    if request.param == "on disk":  # where large files wait at the coordinator
-        monkeypatch.setattr("coterie.coordinator.state.progress.MAX_MEMORY_BYTES", 0)
 
 
 class Net(nn.Sequential):

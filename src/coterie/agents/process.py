@@ -21,6 +21,7 @@ from coterie.agents.files.run_files import RunFiles
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import (
     AgentFailed,
@@ -160,12 +161,16 @@ def _join_once(
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True)
         job = {**welcome.job, "root": str(root.resolve())}
+        if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
+            transports.file_sender.staging_folder = Path(welcome.staging_folder)
+        transports.file_sender.serve(client, name)
         executor = AgentEffectExecutor(name, client, transports, rest_s)
         data = data_access(job, name, client, partial(FetchClient, endpoint, key, name), executor)
         with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
             return _run_job(job, hello, files, client, transports, execute, learner)
     finally:
         if transports is not None:
+            transports.file_sender.close()
             transports.close()
         client.close()
 
@@ -189,6 +194,7 @@ def _run_job(
     execute: Execute,
     learner: ModelLearner | None,
 ) -> tuple[str, bool]:
+    sender = transports.file_sender
     try:
         job = parse_job(fields)
         print(describe_work(job), flush=True)
@@ -199,13 +205,13 @@ def _run_job(
             client.send(hello)
         if job.script is not None:
             context = ScriptContext(
-                hello, job, files, execute, client.send, lambda: client.disconnect_reason
+                hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
             return _print_reason(run_script(context)), False
         if isinstance(job.task, SeparateSpec):
-            reason = run_separate_agent(job, hello, transports.connect_to_server, execute)
+            reason = run_separate_agent(job, hello, transports, execute)
             return _checked_end(client, reason), False
-        worker = _make_worker(learner or _build_learner(job), hello, files)
+        worker = _make_worker(learner or _build_learner(job), hello, files, sender)
     except (AgentFailed, AgentRefused):
         raise
     except CoterieError as error:
@@ -236,9 +242,13 @@ def _checked_end(client: ControlClient, reason: str) -> str:
     return _print_reason(reason)
 
 
-def _make_worker(learner: ModelLearner, hello: Hello, files: dict[str, bytes]) -> Worker:
+def _make_worker(
+    learner: ModelLearner, hello: Hello, files: dict[str, bytes], sender: FileSender
+) -> Worker:
     get_granted_cores = make_cores_reader(hello.device)
-    worker = Worker(hello.name, learner, hello=hello, get_granted_cores=get_granted_cores)
+    worker = Worker(
+        hello.name, learner, hello=hello, get_granted_cores=get_granted_cores, file_sender=sender
+    )
     if files:
         worker.resume(files)
     return worker
@@ -401,14 +411,15 @@ class UpdateStoreConnection:
 
 
 def run_separate_agent(
-    job: Job, hello: Hello, connect: Callable[[str], ServerTransport], execute: Execute
+    job: Job, hello: Hello, transports: AgentTransports, execute: Execute
 ) -> str:
     """Train until the coordinator says to stop, and return its reason."""
-    connection = UpdateStoreConnection(job.knowledge, connect, hello.name)
+    connection = UpdateStoreConnection(job.knowledge, transports.connect_to_server, hello.name)
     try:
         agent = SeparateAgent(
             job, hello, connection.update_store, connection.configure, device=best_device()
         )
+        agent.file_sender = transports.file_sender
         return run_effects(agent.run_loop(), execute)
     finally:
         connection.close()

@@ -67,7 +67,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
     outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
     files = files_for_welcome(run)
-    outbox.send(hello.name, run.make_welcome(len(files)))
+    outbox.send(hello.name, run.make_welcome(hello.name, len(files)))
     for file, data in files.items():
         for chunk in split_file(-1, file, data):
             outbox.send(hello.name, chunk)

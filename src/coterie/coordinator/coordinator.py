@@ -14,6 +14,7 @@ from typing import Any
 from coterie.config.job import Job
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
+from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import is_silence_harmless, replace_server
 from coterie.coordinator.state.agents import (
     MIN_MISSED_HEARTBEATS,
@@ -130,6 +131,7 @@ class Coordinator(BaseCoordinator[Run]):
             self._last_progress_s = now_s
             run.outbox.log(progress_report(run))
         self._remind_of_scripts()
+        advance_uploads(run)
         self._advance()
         if not run.is_done:
             self._waits.report(now_s)

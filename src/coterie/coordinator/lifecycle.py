@@ -302,7 +302,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     if not run.has_begun:
         return True
     yield from drain_rounds(run)
-    scored_round = results.scores.round if results.scores else -1
+    scored_round = results.scores.round if results.scores and not results.has_lost_best else -1
     is_scored = run.job.script is not None or scored_round >= ledger.committed
     if not run.is_interrupted and not is_scored:
         yield from evaluate(run)

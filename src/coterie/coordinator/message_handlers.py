@@ -20,15 +20,12 @@ from coterie.coordinator.admission import (
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
-    handle_best_chunk,
     handle_scores,
 )
 from coterie.coordinator.rounds.frozen_weights import (
-    FROZEN_TICKET,
-    completed,
-    handle_frozen_chunk,
     send_withheld_checkpoint,
 )
+from coterie.coordinator.rounds.receive_files import handle_chunk, handle_offer
 from coterie.coordinator.rounds.regroup import handle_reachability
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.base_run import Outbox
@@ -41,9 +38,9 @@ from coterie.machine.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
 from coterie.runs import events
-from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
 from coterie.world import Device, Layer, Link
 
@@ -97,12 +94,10 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
             handle_scores(run, name, message)
         case messages.StateCopied():
             _handle_state_copied(run.results, message)
-        case messages.StateChunk(file=file) if file == BEST_FILE:
-            handle_best_chunk(run, name, message)
-        case messages.StateChunk(ticket=ticket) if ticket == FROZEN_TICKET:
-            handle_frozen_chunk(run.results, name, message)
         case messages.StateChunk():
-            _handle_state_chunk(run.results, outbox, name, message, run.now_s)
+            handle_chunk(run, name, message)
+        case FileOffer():
+            handle_offer(run, name, message)
 
 
 # -- measurements --------------------------------------------------------------------------------
@@ -269,27 +264,6 @@ def _handle_state_copied(results: RunResults, message: messages.StateCopied) -> 
     partial = results.partial_checkpoint
     if partial is not None and message.ticket == partial.after_round:
         partial.pause_s = results.last_save_pause_s = max(partial.pause_s, message.pause_s)
-
-
-def _handle_state_chunk(
-    results: RunResults, outbox: Outbox, name: str, chunk: messages.StateChunk, now_s: float
-) -> None:
-    partial = results.partial_checkpoint
-    if partial is None or chunk.ticket != partial.after_round:
-        return
-    folder, _, file = chunk.file.rpartition("/")
-    is_own_state = folder == "state" and file.removesuffix(".safetensors") == name
-    is_model = not folder and name == partial.meta["members"][0]
-    if not (is_own_state or is_model):
-        raise BadMessage(f"{name} sent a checkpoint file that is not its own: {chunk.file!r:.80}")
-    partial.files.add(chunk)
-    if is_model and chunk.file in partial.files.files:
-        if (whole := completed(results, partial.files.files[chunk.file])) is None:
-            results.partial_checkpoint = None  # an earlier coordinator requested it
-            return
-        partial.completed[chunk.file] = whole
-    if partial.is_complete:
-        results.complete_checkpoint(outbox, now_s)
 
 
 def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:

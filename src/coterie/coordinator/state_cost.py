@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from coterie.config.task_specs import BUDGETS
 from coterie.coordinator.state.run_state import Run
+from coterie.transport.control import file_offers
 from coterie.transport.control.messages import CHUNK_BYTES, MAX_CHUNK_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
@@ -20,6 +21,7 @@ LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
 NUM_QUEUED_CHUNKS = 3  # in the queues of an agent and of ZeroMQ
 IN_FLIGHT_BYTES = 1 << 16  # in socket buffers and link queues, or retransmitted
 CHUNK_S, MIN_CHUNK_BYTES = 0.05, 1 << 12  # on a slow link
+REQUEST_S, MAX_REQUEST_BYTES = 0.05, 4 << 20
 
 
 class StateCost(NamedTuple):
@@ -62,7 +64,7 @@ def estimate_copy_cost(run: Run) -> StateCost:
 
 def lacking_frozen_bytes(run: Run) -> int:
     """Return the size of the frozen weights that the coordinator does not have yet."""
-    return 0 if run.results.frozen_file or run.results.incoming_frozen else _frozen_bytes(run)
+    return 0 if run.results.frozen_file or run.results.frozen_sender else _frozen_bytes(run)
 
 
 def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
@@ -78,6 +80,23 @@ def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
         else int(min(CHUNK_BYTES, max(MIN_CHUNK_BYTES, CHUNK_S * bytes_per_s)))
         for name, bytes_per_s in _upload_bytes_per_s(run, names).items()
     }
+
+
+def request_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
+    """Return how much to request from each agent at once, so that all finish at about one time."""
+    rates = _upload_bytes_per_s(run, names)
+    return {name: min(MAX_REQUEST_BYTES, math.ceil(REQUEST_S * rates[name])) for name in names}
+
+
+def weights_helpers(run: Run, sender: str) -> list[str]:
+    """Return the agents that probably have a sender's weights, and can shorten their upload."""
+    strategy, group = run.planning.strategy, run.membership.group
+    num_bytes = (4 * run.layout.size if run.layout else 0) + lacking_frozen_bytes(run)
+    are_equal = strategy and strategy.exchange.has_consensus and not group.is_asynchronous
+    if run.is_local(sender) or not are_equal or num_bytes < file_offers.MIN_OFFERED_BYTES:
+        return []
+    others = [name for name in group.members if name != sender]
+    return [*filter(run.is_local, others)][:1] or others
 
 
 def report_delay_s(run: Run, names: Collection[str]) -> float:

@@ -53,9 +53,11 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.staged_files import STAGING_FOLDER, clear_staging_folder, cleared_staging_folder
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.fetch.broker import FetchBroker
 
@@ -90,6 +92,7 @@ class CoordinatorProcess:
         self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
         self.coordinator.run.is_auto_resumed = after_model_loss
         self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
+        self.coordinator.run.staging_folder = run_folder.absolute() / STAGING_FOLDER
         self.coordinator.run.source_files = _read_code(self.job)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
@@ -105,7 +108,7 @@ class CoordinatorProcess:
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
-        with self._recorder, closing(self):
+        with cleared_staging_folder(self._run_folder), self._recorder, closing(self):
             with wake_on_signals(self._on_signal) as wakeup_socket:
                 if self._past_events:
                     self._take_over()
@@ -170,6 +173,7 @@ class CoordinatorProcess:
             return
         self.close()  # stop at once, without saving the state
         self._recorder.close()
+        clear_staging_folder(self._run_folder)
         os._exit(EXIT_INTERRUPTED)
 
     def watch_launcher(self, launcher_pid: int) -> None:
@@ -202,7 +206,7 @@ class CoordinatorProcess:
 
     def _receive_messages(self) -> None:
         for name, message in self._connections.receive():
-            if isinstance(message, StateChunk):
+            if isinstance(message, StateChunk | FileOffer):
                 self._last_chunk_s = time.monotonic()
             if isinstance(message, BadMessage):
                 self.coordinator.reject(name, str(message), time.monotonic())

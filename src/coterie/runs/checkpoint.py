@@ -12,10 +12,12 @@ Names that start with a dot are temporary. Files are handled as bytes, so torch 
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import re
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, count, zip_longest
@@ -28,13 +30,19 @@ from coterie.runs.file_data import FileData, blocks_of
 from coterie.runs.manifest import (
     JSON,
     META_FILE,
+    FileEntry,
+    digest,
     encode_meta,
     read_meta,
     shard_files,
     verified_files,
     verify_files,
 )
+from coterie.runs.pieces import JoinedPieces
+from coterie.runs.staged_files import StagedFile, write_blocks
 from coterie.types import Layout
+
+NUM_WRITERS = 4  # One file is hashed while another one waits for the disk.
 
 _STEP_FOLDER = re.compile(r"step-(\d+)")
 _REPLACED_FOLDER = re.compile(r"\.step-(\d+)\.replaced")
@@ -73,17 +81,18 @@ def save(
             f"Cannot save step {step} and keep {keep} checkpoints. The step must be at least 0, "
             "and at least 1 checkpoint must be kept."
         )
-    contents = {**files, META_FILE: encode_meta(step, files, meta)}
+    sizes = {name: FileEntry(bytes=len(data), sha256="0" * 64) for name, data in files.items()}
+    meta_bytes = len(encode_meta(step, sizes, meta))  # This also checks the names and the meta.
     folder = run / "checkpoints"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         _clean_up(folder)
-        _write(folder / f".step-{step}.partial", contents)
+        _write(folder / f".step-{step}.partial", step, files, meta)
         _commit(run, step)
     except OSError as error:
         with suppress(OSError):
             _clean_up(folder)
-        raise _write_error(run, step, sum(map(len, contents.values())), error) from error
+        raise _write_error(run, step, meta_bytes + sum(map(len, files.values())), error) from error
     _prune(folder, step, keep)
     return folder / f"step-{step}"
 
@@ -297,13 +306,20 @@ def _damage_error(damage: CheckpointError, older: Path | None) -> CheckpointErro
 # -- writing: everything into a temporary folder, then renames -----------------------------------
 
 
-def _write(partial: Path, contents: Mapping[str, FileData]) -> None:
+def _write(
+    partial: Path, step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON]
+) -> None:
     partial.mkdir()
-    for name, data in contents.items():
-        file = partial / name
-        file.parent.mkdir(parents=True, exist_ok=True)
-        write_synced(file, data)
-    for inner in {parent for name in contents for parent in PurePosixPath(name).parents}:
+    paths = [partial / name for name in files]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    with ThreadPoolExecutor(NUM_WRITERS) as threads:
+        # Other kinds of data may be read only one at a time.
+        is_parallel = any(isinstance(data, StagedFile | JoinedPieces) for data in files.values())
+        entries = (threads.map if is_parallel else map)(_write_hashed, paths, files.values())
+        manifest = dict(zip(files, entries, strict=True))
+    write_synced(partial / META_FILE, encode_meta(step, manifest, meta))
+    for inner in {parent for name in (*files, META_FILE) for parent in PurePosixPath(name).parents}:
         sync_folder(partial / inner)
 
 
@@ -325,12 +341,41 @@ def _commit(run: Path, step: int) -> None:
         raise
 
 
-def write_synced(path: Path, data: FileData) -> None:
-    """Write a file, and wait until it is on the disk."""
-    with path.open("wb") as file:
+def _write_hashed(path: Path, data: FileData) -> FileEntry:
+    sha256 = hashlib.sha256()
+
+    def blocks() -> Iterator[bytes | memoryview]:
         for block in blocks_of(data):
-            file.write(block)
-        file.flush()
+            sha256.update(block)
+            yield block
+
+    if _link(data, path):
+        found = digest(data)
+    else:
+        write_blocks(path, blocks())
+        found = sha256.hexdigest()
+    _sync(path)
+    return FileEntry(bytes=len(data), sha256=found)
+
+
+def write_synced(path: Path, data: FileData) -> None:
+    """Write a file, or link a staged one, and wait until it is on the disk."""
+    if not _link(data, path):
+        write_blocks(path, blocks_of(data))
+    _sync(path)
+
+
+def _link(data: FileData, path: Path) -> bool:
+    """Link a staged file unless another checkpoint has it, since damage would then affect both."""
+    with suppress(OSError):  # Some file systems have no hard links.
+        if isinstance(data, StagedFile) and data.path.stat().st_nlink == 1:
+            os.link(data.path, path)
+            return True
+    return False
+
+
+def _sync(path: Path) -> None:
+    with path.open("r+b") as file:
         os.fsync(file.fileno())
 
 

@@ -1,23 +1,50 @@
-"""Holds a file's content until it is written or sent: in memory if small, and otherwise on disk."""
+"""Holds a file's content until it is written or sent: in memory if it fits, or else on disk."""
 
 from __future__ import annotations
 
-import io
 import tempfile
 import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from itertools import accumulate
 from typing import Protocol, runtime_checkable
 
-MAX_MEMORY_BYTES = 32 << 20
+from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
+from coterie.machine.resources import memory_available_bytes
+
+MAX_MEMORY_BYTES = 32 << 20  # Up to this size, a copy stays in memory even if memory is short.
+MAX_MEMORY_FRACTION = 0.25  # The rest is left for the next step, and for other copies.
 BLOCK_BYTES = 1 << 20
+
+Parts = Sequence[memoryview]  # the header of a file, and then the memory of each tensor
+
+
+class MemoryData:
+    """Bytes in several buffers, which may also be parts of other files."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts, self._starts = parts, [0, *accumulate(map(len, parts))]
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def blocks(self) -> Iterator[memoryview]:
+        """Iterate over the bytes in order."""
+        return iter(self._parts)
+
+    def read(self, span: range) -> memoryview:
+        """Return a span that lies within one part."""
+        index = bisect_right(self._starts, span.start) - 1
+        return self._parts[index][span.start - self._starts[index] :][: len(span)]
 
 
 class SpooledData:
     """Bytes in an unnamed temporary file, which is deleted with this object or its process."""
 
-    def __init__(self, parts: Sequence[memoryview]) -> None:
+    def __init__(self, parts: Parts) -> None:
+        self._lock = threading.Lock()
         with ExitStack() as stack:
             self._file = stack.enter_context(tempfile.TemporaryFile())
             self._file.writelines(parts)
@@ -29,52 +56,15 @@ class SpooledData:
         return self._num_bytes
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the bytes in order. This is not thread-safe."""
-        for start in range(0, self._num_bytes, BLOCK_BYTES):
-            self._file.seek(start)
-            yield self._file.read(BLOCK_BYTES)
-
-
-class SpooledChunks:
-    """The numbered chunks of a file, kept in a temporary file unless that is full.
-
-    >>> data = SpooledChunks()
-    >>> data.add(1, b"er"), data.add(0, b"head"), b"".join(data.blocks())
-    (1, 2, b'header')
-    """
-
-    def __init__(self) -> None:
-        # Each chunk's bytes, or their position in the file.
-        self._chunks: dict[int, bytes | range] = {}
-        self._lock = threading.Lock()  # one thread may write a checkpoint that another one sends
-        self._file: io.FileIO | None = None
-        with suppress(OSError), ExitStack() as stack:
-            self._file = stack.enter_context(tempfile.TemporaryFile(buffering=0))
-            weakref.finalize(self, stack.pop_all().close)
-
-    def __len__(self) -> int:
-        return sum(map(len, self._chunks.values()))
-
-    def add(self, index: int, chunk: bytes) -> int:
-        """Add or replace a chunk, and return the number of chunks."""
-        self._chunks[index] = chunk
-        with self._lock, suppress(OSError):
-            if self._file is not None:
-                start = self._file.seek(0, io.SEEK_END)
-                if self._file.write(chunk) == len(chunk):
-                    self._chunks[index] = range(start, start + len(chunk))
-        return len(self._chunks)
-
-    def blocks(self) -> Iterator[bytes]:
         """Yield the bytes in order."""
-        for _, chunk in sorted(self._chunks.items()):
-            yield chunk if isinstance(chunk, bytes) else self._read(chunk)
+        for start in range(0, self._num_bytes, BLOCK_BYTES):
+            yield self.read(range(start, start + BLOCK_BYTES))
 
-    def _read(self, place: range) -> bytes:
-        assert self._file is not None
+    def read(self, span: range) -> bytes:
+        """Return a span of the bytes."""
         with self._lock:
-            self._file.seek(place.start)
-            return self._file.read(len(place))
+            self._file.seek(span.start)
+            return self._file.read(len(span))
 
 
 @runtime_checkable
@@ -87,19 +77,65 @@ class StreamedData(Protocol):
         """Iterate over the bytes in order."""
 
 
+class SeekableData(StreamedData, Protocol):
+    """The content of a file that can be read in any order."""
+
+    def read(self, span: range) -> bytes | memoryview:
+        """Return a span of the bytes."""
+
+
 FileData = bytes | StreamedData
 
 
-def copy_parts(parts: Sequence[memoryview]) -> FileData:
-    """Return a joined copy of the parts. Large copies go to disk if there is space.
+def copy_parts(parts: Parts) -> FileData:
+    """Return a copy of a file. A large copy goes to disk if memory is short.
 
     >>> copy_parts([memoryview(b"head"), memoryview(b"er")])
     b'header'
     """
-    if sum(map(len, parts)) > MAX_MEMORY_BYTES:
-        with suppress(OSError):
-            return SpooledData(parts)
-    return b"".join(parts)
+    if sum(map(len, parts)) <= MAX_MEMORY_BYTES:
+        return b"".join(parts)
+    copies = copy_to_memory({"": parts})
+    return copies[""] if copies else copy_to_disk(parts)
+
+
+def copy_to_disk(parts: Parts) -> SeekableData:
+    """Return a copy in the temporary folder, or in memory if that folder is full."""
+    with suppress(OSError):
+        return SpooledData(parts)
+    return MemoryData([memoryview(b"".join(parts))])
+
+
+def copy_to_memory(files: Mapping[str, Parts]) -> dict[str, MemoryData] | None:
+    """Copy files, or return None if memory is short. Shared tensors are copied only once."""
+    import numpy as np  # It copies into huge pages and without the GIL, but is slow to import.
+
+    def place(part: memoryview) -> tuple[int, int]:
+        return np.frombuffer(part, np.uint8).ctypes.data, len(part)
+
+    distinct = {place(part): part for parts in files.values() for part in parts}
+    num_bytes = sum(map(len, distinct.values()))
+    if num_bytes > MAX_MEMORY_BYTES and not has_memory_for(num_bytes):
+        return None
+    buffer, start, checked = np.empty(num_bytes, np.uint8), 0, 0
+    copies = {}
+    for key, part in distinct.items():
+        if start > checked + MAX_MEMORY_BYTES:  # Other agents may be copying at the same time.
+            checked = start
+            if not has_memory_for(num_bytes - start // 2):
+                return None
+        copy, start = buffer[start : start + len(part)], start + len(part)
+        copy[:] = np.frombuffer(part, np.uint8)
+        copies[key] = copy.data
+    return {name: MemoryData([copies[place(p)] for p in parts]) for name, parts in files.items()}
+
+
+def has_memory_for(num_bytes: int) -> bool:
+    """Return whether a copy leaves ample memory for training, also within `--memory`."""
+    free_bytes = memory_available_bytes()
+    if (limit_bytes := own_limit_bytes()) is not None:
+        free_bytes = min(free_bytes, limit_bytes - peak_resident_bytes())
+    return num_bytes <= MAX_MEMORY_FRACTION * free_bytes
 
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:

@@ -68,11 +68,11 @@ def shard_files(names: Iterable[str]) -> list[str]:
     return sorted(filter(_SHARD_FILE.fullmatch, names))
 
 
-def encode_meta(step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON]) -> bytes:
+def encode_meta(step: int, files: Mapping[str, FileEntry], meta: Mapping[str, JSON]) -> bytes:
     """Return the content of meta.json. Raise CheckpointError for unsafe file names."""
     for name in files:
         _check_name(name)
-    manifest = {name: {"bytes": len(data), "sha256": digest(data)} for name, data in files.items()}
+    manifest = {name: entry.model_dump() for name, entry in files.items()}
     version = _SHARDED_FORMAT if shard_files(files) else _FORMAT
     document = {"format": version, "step": step, "meta": dict(meta), "files": manifest}
     try:

@@ -44,11 +44,15 @@ class Snapshot:
     private: dict[str, Any]
     here_N: Tensor | Concatenation | None = None  # its local parameters, if they differ
 
-    def files(self, member: str, includes_model: bool = True) -> dict[str, FileData]:
+    def files(self, member: str) -> dict[str, FileData]:
         """Return the model as a plain safetensors file, and the rest as this agent's state file."""
-        model = {MODEL_FILE: copy_parts(tensor_parts(self.weights, {}))} if includes_model else {}
-        rest = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "weights"}
-        return model | {state_file(member): copy_parts(state_parts(rest))}
+        model = copy_parts(tensor_parts(self.weights, {}))
+        return {MODEL_FILE: model, state_file(member): copy_parts(self.state_parts())}
+
+    def state_parts(self) -> list[memoryview]:
+        """Return the parts of the state file, without copying them."""
+        names = [field.name for field in fields(self) if field.name != "weights"]
+        return state_parts({name: getattr(self, name) for name in names})
 
     @classmethod
     def from_files(cls, files: Mapping[str, bytes], member: str) -> Snapshot:

@@ -21,6 +21,7 @@ from coterie.transport.control.encoding import (
     decode_from_coordinator,
     encode,
 )
+from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
 from coterie.transport.control.messages import (
     AffinityReport,
     AgentMessage,
@@ -112,6 +113,7 @@ FROM_AGENT: list[WireMessage] = [
     RoundSkipped(round=4, reason="expected a finite loss, found nan", num_in_a_row=2),
     Rejection(member="ann", reason="expected 8 values, found 9"),
     StateCopied(ticket=3, pause_s=0.25),
+    FileOffer(token="a" * 32, file="model", ticket=3, num_pieces=1, pieces=(("0" * 64, 8),)),
     Scores(round=3, metrics={"accuracy": 0.97}, seconds=0.5),
     RunFailed(reason="the loss is not finite – lower the rate"),
     STATE,
@@ -153,6 +155,9 @@ FROM_COORDINATOR: list[WireMessage] = [
     Evaluate(group_version=2),
     OfferEpoch(group_version=2, data_epoch=3, epoch_loss=0.5),
     SendState(group_version=2, ticket=7, includes_model=True),
+    PieceRequest(token="a" * 32, indices=(0, 2), chunk_bytes=4096),
+    OfferClosed(token="a" * 32),
+    OfferWeights(group_version=2),
     Stop(reason="done"),
     Dismissal(),
     STATE,

@@ -31,6 +31,7 @@ from coterie.agents.group.round_state import (
 )
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import TrainingError
 from coterie.leases import Lease
 from coterie.sync import fragments
@@ -110,7 +111,7 @@ class GroupMember:
     num_skipped_rounds: int = 0  # in a row, without a finite contribution
     connected_version: int = 0  # the membership in which GPUs were connected last
     committed_at_s: float | None = None
-    best_sender: BestSender = field(default_factory=BestSender)
+    file_sender: FileSender = field(default_factory=FileSender)
     aborted_at_s: float | None = None
     backlog: deque[Any] = field(default_factory=deque)  # orders for later
     pending_report: PendingReport = field(default_factory=PendingReport)
@@ -135,6 +136,7 @@ class GroupMember:
         self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.receives_samples = is_remote(task)
+        self.best_sender = BestSender(self.file_sender)
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's

@@ -102,6 +102,8 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
     """Build the group of a membership, and reach a common state with its agents."""
     member.membership = membership
+    if member.file_sender.open_offers():
+        yield effects.SendInBackground(member.file_sender.open_offers)
     yield from member.send_best_weights()  # no copy of its state may follow
     if member.pending is not None and member.pending.collective is not None:
         collective, member.pending.collective = member.pending.collective, None

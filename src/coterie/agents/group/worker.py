@@ -35,20 +35,20 @@ from coterie.agents.group.step import (
 )
 from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
+from coterie.agents.runtime.file_sender import FileCopy
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.best_metric import WantedWeights
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
-from coterie.runs.file_data import FileData, copy_parts
 from coterie.sync.fragments import is_large
 from coterie.tracebacks import is_of_user_code
 from coterie.training.parameter_vector import return_freed_memory
 from coterie.training.serialization import tensor_parts
-from coterie.training.snapshot import MODEL_FILE
+from coterie.training.snapshot import MODEL_FILE, state_file
 from coterie.training.user_loop import LoopEnded
-from coterie.transport.control.file_chunks import split_file
+from coterie.transport.control.file_offers import SPARE_FILE, FileOffer, OfferWeights
 from coterie.transport.control.messages import (
     Block,
     EndProbe,
@@ -177,6 +177,8 @@ class Worker(GroupMember):
                 yield from self._begin_epoch(order)
             case SendState():
                 yield from self._save_state(order)
+            case OfferWeights():
+                yield from self._offer_weights(order)
 
     def _evaluate(self, order: Evaluate) -> effects.EffectGenerator[None]:
         """Evaluate the global parameters on the held-out data, even if the local ones differ."""
@@ -315,15 +317,36 @@ class Worker(GroupMember):
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
         snapshot = self.snapshot()
-        files = snapshot.files(self.name, includes_model=False)
-        if order.includes_model:
+        files = {state_file(self.name): snapshot.state_parts()}
+        if order.includes_model or order.offers_weights:
             model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)
-            files = {MODEL_FILE: copy_parts(tensor_parts(*model)), **files}
+            name = MODEL_FILE if order.includes_model else SPARE_FILE
+            files = {name: tensor_parts(*model), **files}
+        copies = self.file_sender.copy(files)
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:
             self.learner.hooks.finish()
-        yield effects.SendInBackground(lambda: _state_chunks(files, order))
+        yield effects.SendInBackground(partial(self._state_messages, copies, order))
+
+    def _state_messages(
+        self, copies: list[FileCopy], order: SendState
+    ) -> Iterator[StateChunk | FileOffer]:
+        while copies:  # The executor may keep this list for long after the copies were sent.
+            yield from self.file_sender.messages(
+                copies.pop(0),
+                order.ticket,
+                order.chunk_bytes,
+                order.group_version,
+                order.lists_pieces,
+            )
+
+    def _offer_weights(self, order: OfferWeights) -> effects.EffectGenerator[None]:
+        weights = self.learner.weight_views(self.constrained_params())
+        parts = tensor_parts(*weights_to_send(self.learner, weights, order.held_frozen))
+        [copy] = self.file_sender.copy({SPARE_FILE: parts})
+        offers = self.file_sender.messages(copy, self.committed_round, lists_pieces=True)
+        yield effects.SendInBackground(lambda: offers)
 
 
 def _free_scratch_copy(layout: Layout) -> None:
@@ -339,12 +362,6 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
         return None
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, wanted.num_epochs)
     return score if score.beats(wanted.known_value) else None
-
-
-def _state_chunks(files: Mapping[str, FileData], order: SendState) -> Iterator[StateChunk]:
-    """Yield an agent's part of a checkpoint in chunks."""
-    for name, data in files.items():
-        yield from split_file(order.ticket, name, data, chunk_bytes=order.chunk_bytes)
 
 
 # -- asynchronous rounds ---------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from coterie.agents.runtime import effects
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import Aborted, CoterieError, TrainingError
 from coterie.machine.addresses import dial, host_of, peer_endpoint
 from coterie.machine.torch_device import device_time_s
@@ -59,6 +60,7 @@ class AgentTransports:
         self._forwarder_endpoint = forwarder_endpoint
         self.coordinator_host = host_of(forwarder_endpoint)
         self.encrypts = True  # The job can turn this off before the first group is formed.
+        self.file_sender = FileSender()
         self.server_transport: ServerTransport | None = None
         self._server_address = ""
         self._active_transport: PeerToPeerTransport | RelayCollectives | None = None

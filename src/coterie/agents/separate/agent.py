@@ -13,6 +13,7 @@ from operator import attrgetter
 from typing import Any, TypeVar
 
 from coterie.agents.runtime import effects
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.separate.affinity_probe import (
     MIN_STEPS_ALONE,
     PROBE_METHOD,
@@ -99,6 +100,7 @@ class SeparateAgent:
         self.slots: dict[str, LearnerSlot] = {}
         self._duties = AssignLearners(students={})
         self._assembly = FileAssembler()
+        self.file_sender = FileSender()
 
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Train until the coordinator says to stop, and return its reason."""
@@ -157,7 +159,7 @@ class SeparateAgent:
         self._configure_store(duties.store_address, self._update_routing())
         for name in self.slots.keys() - duties.students.keys():
             slot = self.slots.pop(name)
-            for message in (slot.progress_message(), *slot.state_messages()):
+            for message in (slot.progress_message(), *slot.state_messages(self.file_sender)):
                 yield effects.SendMessage(message)
             yield effects.SendMessage(LearnerReleased(pupil=name, num_steps=slot.student.num_steps))
         for name in duties.students.keys() - self.slots.keys():
@@ -356,7 +358,7 @@ class SeparateAgent:
         every_s = self.job.checkpoint_every_s
         every_s = STATE_INTERVAL_S if every_s == "auto" else every_s
         if is_done or now_s - slot.saved_at_s >= max(every_s, saving_s):
-            for message in slot.state_messages():
+            for message in slot.state_messages(self.file_sender):
                 yield effects.SendMessage(message)
             slot.saved_at_s = yield effects.Now()
             slot.save_took_s = slot.saved_at_s - now_s
@@ -368,10 +370,12 @@ class SeparateAgent:
         yield effects.SendMessage(Goodbye())
 
     def _finish_learner(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
-        for message in slot.state_messages():  # first, since the evaluation may fail
+        for message in slot.state_messages(
+            self.file_sender
+        ):  # first, since the evaluation may fail
             yield effects.SendMessage(message)
         yield from self._evaluate(slot)
-        for message in (slot.progress_message(), *slot.best_messages()):
+        for message in (slot.progress_message(), *slot.best_messages(self.file_sender)):
             yield effects.SendMessage(message)
 
     def _evaluate(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.separate.acting.networks import NetworkStudent, OffPolicyStudent
 from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.acting.tables import TabularStudent
@@ -25,7 +26,6 @@ from coterie.tasks.reinforcement.replay_task import ReplayTask
 from coterie.tasks.reinforcement.table_task import QLearning
 from coterie.training.learner import LearnerSetup
 from coterie.training.serialization import tensor_parts
-from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import DataWarning, LearnerProgress, StateSent, WireMessage
 
 Messages = list[WireMessage]
@@ -84,21 +84,21 @@ class LearnerSlot:
         student = self.student
         return [DataWarning(text=f"{student.task}: {t}") for t in student.remarks.new_remarks()]
 
-    def state_messages(self) -> Messages:
-        """Return the learner's state in chunks, followed by a message that it is complete."""
+    def state_messages(self, sender: FileSender) -> Messages:
+        """Return the learner's state, followed by a message that it is complete."""
         student = self.student
         messages: Messages = []
         for file, data in student.files().items():
-            messages += split_file(student.num_steps, file, data)
+            messages += sender.whole_file(file, [memoryview(data)], student.num_steps)
         messages.append(StateSent(pupil=student.name, num_steps=student.num_steps))
-        return [*messages, *self.best_messages()]
+        return [*messages, *self.best_messages(sender)]
 
-    def best_messages(self) -> Messages:
-        """Return the best weights in chunks, unless they have already been sent."""
+    def best_messages(self, sender: FileSender) -> Messages:
+        """Return the best weights, unless they have already been sent."""
         parts, self.best_weights = self.best_weights, []
         if not parts:
             return []
-        return [*split_file(self.student.num_steps, best_file(self.student.task), *parts)]
+        return [*sender.whole_file(best_file(self.student.task), parts, self.student.num_steps)]
 
 
 def make_student(

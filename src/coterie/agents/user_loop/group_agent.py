@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
 
@@ -18,6 +18,7 @@ from coterie.agents.group.worker import Worker
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.executor import run_effects
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop.api import ScriptAgent, T
 from coterie.agents.user_loop.batch_order import BatchOrder
@@ -98,6 +99,7 @@ class ScriptContext:
     execute: Callable[[Any], Any]
     send: Callable[[WireMessage], None]
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
+    file_sender: FileSender = field(default_factory=FileSender)
 
 
 class GroupAgent(ScriptAgent):
@@ -119,7 +121,7 @@ class GroupAgent(ScriptAgent):
         self._state = ScriptState(self._registered)
         self._schedules = SharedSchedules()
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
-        self._scores = GroupScores(context.job.best, context.execute)
+        self._scores = GroupScores(context.job.best, context.execute, context.file_sender)
         self._seeds = ScriptSeeds(context.job.seed, self.name)
         self._fingerprint: DataFingerprint | None = None
         self._count_round: CountRound | None = None
@@ -457,6 +459,7 @@ class GroupAgent(ScriptAgent):
             self.name,
             learner,
             hello=context.hello,
+            file_sender=context.file_sender,
             get_granted_cores=make_cores_reader(context.hello.device),
         )
         self._collectives = StepCollectives(worker, context.execute)
@@ -511,11 +514,14 @@ class GroupScores:
     """Sends an agent's metrics and its best weights to the coordinator."""
 
     def __init__(
-        self, best: BestMetric | None, execute: Callable[[effects.Effect], object]
+        self,
+        best: BestMetric | None,
+        execute: Callable[[effects.Effect], object],
+        files: FileSender,
     ) -> None:
         self._best, self._execute = best, execute
         self._best_value: float | None = None  # of this agent's own weights
-        self._sender = BestSender()
+        self._sender = BestSender(files)
 
     def report(
         self, model: nn.Module, metrics: Mapping[str, float], counts: tuple[int, int, int]

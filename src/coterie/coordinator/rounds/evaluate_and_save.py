@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.decisions.replanning import check_plan
-from coterie.coordinator.rounds.frozen_weights import completed, send_files
+from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
@@ -21,7 +21,7 @@ from coterie.coordinator.rounds.schedule import (
     request_reports,
     train_for,
 )
-from coterie.coordinator.state.progress import ArrivingFiles, AwaitedBest, PartialCheckpoint
+from coterie.coordinator.state.progress import AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
@@ -30,15 +30,17 @@ from coterie.coordinator.state_cost import (
     estimate_copy_cost,
     estimate_state_cost,
     has_large_weights,
+    lacking_frozen_bytes,
+    weights_helpers,
 )
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.runs import events
-from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint import describe_layout
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
+from coterie.transport.control.file_offers import OfferWeights
 
 MAX_EVALUATION_FRACTION = 0.02  # the largest share of time for evaluations within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
@@ -222,15 +224,23 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
     meta = checkpoint_meta(run, after_round)
     run.results.partial_checkpoint = PartialCheckpoint(
-        len(group.members) + 1, meta, is_standby=is_standby, began_s=run.now_s
+        len(group.members) + 1,
+        meta,
+        is_standby=is_standby,
+        began_s=run.now_s,
+        group_version=group.version,
     )
     next_epoch = run.progress.ledger.next_epoch if is_final and run.job.script is None else None
     chunk_bytes = chunk_sizes_bytes(run, group.members)
+    # Every state contains the trained weights, but not the frozen ones.
+    helpers = weights_helpers(run, group.members[0]) if lacking_frozen_bytes(run) else []
     for rank, name in enumerate(group.members):
         request = messages.SendState(
             group_version=group.version,
             ticket=after_round,
             includes_model=rank == 0,
+            offers_weights=name in helpers,
+            lists_pieces=not all(map(run.is_local, group.members)),
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
@@ -328,7 +338,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if not run.speaks_for_all(name):
         return
     results = run.results
-    results.scores = scores
+    results.scores, results.has_lost_best = scores, False
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
@@ -340,23 +350,10 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
             run.job.best, run.job.task.scores if run.job.task else [*scores.metrics]
         )
         results.awaited_best = AwaitedBest(name, scores.round, scores.metrics[best.metric])
-
-
-def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
-    """Add a chunk of the best weights, and have them written once they are complete."""
-    if not run.speaks_for_all(name):
-        return
-    results = run.results
-    assembler = results.incoming_best.setdefault(name, ArrivingFiles())
-    assembler.add(chunk)
-    if (data := assembler.files.pop(BEST_FILE, None)) is None:
-        return
-    if (whole := completed(results, data)) is not None:
-        run.outbox.best_weights.append((BEST_FILE, whole))
-    awaited = results.awaited_best
-    if awaited is not None and (awaited.member, awaited.round) == (name, chunk.ticket):
-        results.best_value = results.best_value if whole is None else awaited.value
-        results.awaited_best = None
+        for helper in () if run.is_ending else weights_helpers(run, name):
+            version = run.membership.group.version
+            order = OfferWeights(group_version=version, held_frozen=results.held_frozen)
+            run.outbox.send(helper, order)
 
 
 COPY_INTERVAL_S = 2.0

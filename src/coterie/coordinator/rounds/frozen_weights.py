@@ -16,7 +16,7 @@ from coterie.runs.file_data import FileData
 from coterie.runs.stored_weights import WEIGHTS_FILE
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler, split_file
+from coterie.transport.control.file_chunks import split_file
 
 FROZEN_TICKET = -2  # marks a state that is requested only for its frozen weights
 
@@ -38,29 +38,18 @@ def fetch_frozen_nearby(run: Run) -> None:
     nearby = [name for name in run.own_agents or () if name in membership.members]
     holders = [name for name in nearby if membership.members[name].frozen_digest]
     are_members_remote = set(nearby).isdisjoint(membership.group.members)
-    is_lacking = results.frozen_file is None and results.incoming_frozen is None
+    is_lacking = results.frozen_file is None and results.frozen_sender is None
     if holders and are_members_remote and is_lacking and not membership.group.is_asynchronous:
-        results.incoming_frozen = holders[0], FileAssembler()
+        results.frozen_sender = holders[0]
         version = membership.group.version
         request = messages.SendState(
             group_version=version,
             ticket=FROZEN_TICKET,
             includes_model=True,
+            lists_pieces=True,
             chunk_bytes=chunk_sizes_bytes(run, holders)[holders[0]],
         )
         run.outbox.send(holders[0], request)
-
-
-def handle_frozen_chunk(results: RunResults, name: str, chunk: messages.StateChunk) -> None:
-    """Add a chunk of the file that `fetch_frozen_nearby` requested."""
-    if results.incoming_frozen is None or chunk.file != WEIGHTS_FILE:
-        return
-    sender, assembler = results.incoming_frozen
-    if name == sender:
-        assembler.add(chunk)
-    if WEIGHTS_FILE in assembler.files:
-        completed(results, assembler.files[WEIGHTS_FILE])
-        results.incoming_frozen = None
 
 
 def files_for_welcome(run: Run) -> dict[str, bytes]:

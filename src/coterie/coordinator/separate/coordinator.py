@@ -24,7 +24,8 @@ from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.limits import PROGRESS_INTERVAL_S
 from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import (
     SERVER,
     AffinityReport,
@@ -113,7 +114,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             return is_last == was_last and not (
                 run.limits.has_goals and message.metrics != learner.metrics
             )
-        return isinstance(message, messages.StateChunk | TransferOutcome)
+        return isinstance(message, messages.StateChunk | FileOffer | TransferOutcome)
 
     def _handle_message(self, name: str, message: Any) -> None:
         run = self.run
@@ -133,8 +134,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 learner = run.learners.get(message.pupil)
                 if learner is not None and learner.agent == name:
                     self._handle_learner_message(name, learner, message)
-            case messages.StateChunk():
-                run.add_chunk(name, message)
+            case messages.StateChunk() | FileOffer():
+                self._handle_file(name, message)
             case LearnerReleased():
                 learner = run.learners.get(message.pupil)
                 if learner is not None and learner.agent == name and learner.moving_to:
@@ -225,7 +226,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         state = "returned" if run.membership.suspects.pop(hello.name, None) else "joined"
         run.add_agent(hello)
         outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
-        outbox.send(hello.name, run.make_welcome())
+        outbox.send(hello.name, run.make_welcome(hello.name))
 
     def _handle_capabilities(self, name: str, capabilities: TaskCapabilities) -> None:
         run = self.run
@@ -256,6 +257,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         run.capabilities.pop(name, None)
         run.sent_assignments.pop(name, None)
         run.incoming_states.pop(name, None)
+        run.received_files.pop(name, None)
         if run.is_ending:
             return
         run.membership.failure_counts[name] += 1
@@ -315,11 +317,17 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         record = events.UpdateRejected if message.reason else events.UpdateAccepted
         self.run.outbox.log(record(**message.model_dump(include=fields)))
 
+    def _handle_file(self, name: str, message: messages.StateChunk | FileOffer) -> None:
+        try:
+            self.run.add_file(name, message)
+        except BadMessage as error:
+            self.reject(name, str(error), self.run.now_s)
+
     def _handle_state_sent(self, name: str, learner: LearnerState, num_steps: int) -> None:
-        received = self.run.incoming_states.get(name, FileAssembler()).files
-        if files := files_of(learner.name, received):
-            for path in files:
-                del received[path]
+        received = self.run.received_files.get(name, {})
+        paths = files_of(learner.name, received)
+        files = {path: data for path in paths if (data := received.pop(path)) is not None}
+        if files and len(files) == len(paths):
             learner.files, learner.num_saved_steps = files, num_steps
             self._has_unsaved_state = True
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
@@ -26,8 +26,10 @@ from coterie.runs import events
 from coterie.runs.best_weights import best_file
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import failures_per_s
+from coterie.runs.file_data import FileData
 from coterie.runs.limits import Limits, RecentSpeed
 from coterie.transport.control.file_chunks import FileAssembler, split_file
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import (
     SERVER,
     AssignLearners,
@@ -36,6 +38,8 @@ from coterie.transport.control.messages import (
     StateChunk,
     TaskCapabilities,
 )
+
+T = TypeVar("T")
 
 
 class SeparateRun(BaseRun):
@@ -51,6 +55,7 @@ class SeparateRun(BaseRun):
         self.capabilities: dict[str, TaskCapabilities] = {}  # by agent
         self.joined_at_s: dict[str, float] = {}  # by agent
         self.incoming_states: dict[str, FileAssembler] = {}  # by agent
+        self.received_files: dict[str, dict[str, FileData | None]] = {}  # None if a file is lost
         self.sent_assignments: dict[str, AssignLearners] = {}  # the last one, by agent
         self.placement: dict[str, str] | None = None  # learners' agents, once training begins
         self.num_handed_over = 0
@@ -202,12 +207,20 @@ class SeparateRun(BaseRun):
 
     # -- files ------------------------------------------------------------------------------------
 
-    def add_chunk(self, agent: str, chunk: StateChunk) -> None:
-        """Add a chunk of a learner's state or of a task's best weights."""
-        files = self.incoming_states.setdefault(agent, FileAssembler())
-        files.add(chunk)
-        if chunk.file in self._best_files and chunk.file in files.files:
-            self.outbox.best_weights.append((chunk.file, files.files.pop(chunk.file)))
+    def add_file(self, agent: str, message: StateChunk | FileOffer) -> None:
+        """Add a staged file or a chunk of a learner's state, or of a task's best weights."""
+        data: FileData | None
+        if isinstance(message, FileOffer):
+            data = self.staged_file(agent, message.token)
+        else:
+            chunks = self.incoming_states.setdefault(agent, FileAssembler())
+            chunks.add(message)
+            if (data := chunks.files.pop(message.file, None)) is None:
+                return
+        if message.file not in self._best_files:
+            self.received_files.setdefault(agent, {})[message.file] = data
+        elif data is not None:
+            self.outbox.best_weights.append((message.file, data))
 
     # -- placement --------------------------------------------------------------------------------
 
@@ -320,7 +333,7 @@ class LearnerState:
     moving_to: str = ""  # the agent that starts it once the present one has released it
     placed_at_s: float = 0.0
     last_report: LearnerProgress | None = None
-    files: Mapping[str, bytes] = field(default_factory=dict)  # its saved state
+    files: Mapping[str, FileData] = field(default_factory=dict)  # its saved state
     num_saved_steps: int = 0  # the steps of the saved state
     failure: str = ""  # why it cannot continue
     num_accepted: int = 0  # knowledge updates
@@ -362,7 +375,7 @@ class LearnerState:
         }
 
 
-def files_of(learner: str, files: Mapping[str, bytes]) -> dict[str, bytes]:
+def files_of(learner: str, files: Mapping[str, T]) -> dict[str, T]:
     """Return the files that belong to one learner's state.
 
     >>> files_of("greek", {"greek/model": b"", "greek-2/model": b""})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from coterie.config.job import Job
@@ -14,7 +15,9 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.events import Offence, Record, RunWarning
 from coterie.runs.file_data import FileData
 from coterie.runs.limits import Limits
+from coterie.runs.staged_files import StagedFile, adopt
 from coterie.transport.control import messages
+from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
 
 
@@ -27,6 +30,7 @@ class BaseRun:
         self.job, self.num_agents = job, num_agents
         # The agents that the run starts; None means all.
         self.own_agents: Collection[str] | None = None
+        self.staging_folder: Path | None = None  # where local agents write large files
         self.source_files: dict[str, str] = {}  # the user's code, by path
         self.outbox = Outbox()
         self.now_s = self.started_s = self.training_began_s = 0.0
@@ -44,17 +48,28 @@ class BaseRun:
         """Return whether an agent joined by itself, instead of being started by the run."""
         return name != SERVER and self.own_agents is not None and name not in self.own_agents
 
+    def is_local(self, name: str) -> bool:
+        """Return whether the run has started an agent on this machine, with its own key."""
+        return name in (self.own_agents or ())
+
+    def staged_file(self, name: str, token: str) -> StagedFile | None:
+        """Take a local agent's staged file, or return None if it is missing."""
+        if self.staging_folder is None or not self.is_local(name):
+            raise BadMessage(f"{name} offered a staged file, which only local agents may do.")
+        return adopt(self.staging_folder, token)
+
     def is_fenced(self, hello: Hello) -> bool:
         """Return whether this is a server that has been replaced."""
         return hello.name == SERVER and hello.pid in self.membership.server.fenced_pids
 
-    def make_welcome(self, num_files: int = 0) -> Welcome:
+    def make_welcome(self, name: str = "", num_files: int = 0) -> Welcome:
         """Return the message that gives a new agent the job. `num_files` state files follow it."""
         return Welcome(
             job=self.job.model_dump(by_alias=True, mode="json"),
             num_files=num_files,
             code_digests=digests(self.source_files),
             source_files=self.source_files if self.job.agents.ship else {},
+            staging_folder=str(self.staging_folder or "") if self.is_local(name) else "",
         )
 
     def expel(self, name: str, reason: str) -> None:

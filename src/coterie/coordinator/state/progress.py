@@ -5,18 +5,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.coordinator.state.uploads import Uploads
+from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks
+from coterie.runs.file_data import FileData
 from coterie.runs.limits import RecentLoss
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import RoundReport, Scores, StateChunk
+from coterie.transport.control.messages import RoundReport, Scores
 
 MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
@@ -111,9 +112,11 @@ class RunResults:
         self.has_shrunk_since_save = False  # whether the group lost or left out members
         self.best_value: float | None = None  # the metric of the stored best weights
         self.awaited_best: AwaitedBest | None = None
-        self.incoming_best: dict[str, ArrivingFiles] = {}  # by member
+        self.has_lost_best = False  # whether the last evaluation's best weights may not arrive
+        self.uploads = Uploads()
+        self.incoming_weights: dict[str, FileAssembler] = {}  # small files, by member
         self.frozen_file: WeightsFile | None = None  # completes files without frozen weights
-        self.incoming_frozen: tuple[str, FileAssembler] | None = None  # with its sender
+        self.frozen_sender: str | None = None  # the idle agent that was asked for them
 
     @property
     def held_frozen(self) -> str:
@@ -122,11 +125,12 @@ class RunResults:
 
     def drop_files_of(self, name: str) -> None:
         """Drop a partial checkpoint and best weights that wait for a lost agent."""
-        self.incoming_best.pop(name, None)
-        if self.incoming_frozen is not None and self.incoming_frozen[0] == name:
-            self.incoming_frozen = None
+        self.uploads.remove_agent(name)
+        self.incoming_weights.pop(name, None)
+        if self.frozen_sender == name:
+            self.frozen_sender = None
         if self.awaited_best is not None and self.awaited_best.member == name:
-            self.awaited_best = None
+            self.awaited_best, self.has_lost_best = None, True
         if self.partial_checkpoint and name in self.partial_checkpoint.meta["members"]:
             self.partial_checkpoint = None
 
@@ -135,6 +139,7 @@ class RunResults:
         partial, self.partial_checkpoint = self.partial_checkpoint, None
         assert partial is not None
         data = partial.to_data()
+        self.uploads.forget_states()
         self.final_state = data if self.keeps_final_state else None
         if len(partial.meta["members"]) == 1:
             self.standby_copy, self.copy_took_s = data, now_s - partial.began_s
@@ -146,41 +151,16 @@ class RunResults:
     @property
     def is_saved(self) -> bool:
         """Whether no agent is still sending a checkpoint or the best weights."""
-        return self.partial_checkpoint is None and self.awaited_best is None
+        return self.partial_checkpoint is None and not self.missing_members
 
     @property
     def missing_members(self) -> list[str]:
         """The agents whose checkpoint files or best weights have not arrived."""
-        if self.partial_checkpoint is None:
-            return [self.awaited_best.member] if self.awaited_best else []
-        members, files = self.partial_checkpoint.meta["members"], self.partial_checkpoint.files
-        arrived = {Path(name).stem for name in files.files}
-        # The first agent also sends the model.
-        return [name for name in members if name not in arrived] or members[:1]
-
-
-class ArrivingFiles:
-    """Assembles files from chunks. Large ones go to disk, as all agents send at once."""
-
-    def __init__(self) -> None:
-        self.files: dict[str, FileData] = {}  # the complete ones
-        self._partial: dict[tuple[str, int], FileAssembler | SpooledChunks] = {}
-
-    def add(self, chunk: StateChunk) -> None:
-        """Add a chunk. Once its file is complete, the file appears in `files`."""
-        key = chunk.file, chunk.total
-        if key not in self._partial:
-            is_small = chunk.total * len(chunk.blob) <= MAX_MEMORY_BYTES
-            self._partial[key] = FileAssembler() if is_small else SpooledChunks()
-        whole: FileData | None
-        if isinstance(partial := self._partial[key], FileAssembler):
-            partial.add(chunk)
-            whole = partial.files.get(chunk.file)
-        else:
-            whole = partial if partial.add(chunk.index, chunk.blob) == chunk.total else None
-        if whole is not None:
-            self.files[chunk.file] = whole
-            del self._partial[key]
+        if (partial := self.partial_checkpoint) is not None:
+            # The first agent also sends the model.
+            return partial.missing_members or partial.meta["members"][:1]
+        names = {each.agent for each in self.uploads.open if each.offer.file == BEST_FILE}
+        return sorted(names | {self.awaited_best.member} if self.awaited_best else names)
 
 
 @dataclass(frozen=True)
@@ -198,12 +178,18 @@ class PartialCheckpoint:
 
     num_files: int
     meta: Mapping[str, Any]  # stored beside the files
-    files: ArrivingFiles = field(default_factory=ArrivingFiles)
+    files: dict[str, FileData] = field(default_factory=dict)  # the complete ones
+    chunks: FileAssembler = field(default_factory=FileAssembler)  # of small files
     pause_s: float = 0.0
     is_standby: bool = False  # a copy for idle agents, which is not written to disk
     began_s: float = 0.0
-    # Files with their frozen weights added.
-    completed: dict[str, FileData] = field(default_factory=dict)
+    group_version: int = 0
+
+    @property
+    def missing_members(self) -> list[str]:
+        """The agents whose states have not arrived."""
+        arrived = {file.removesuffix(".safetensors") for file in self.files}
+        return [name for name in self.meta["members"] if f"state/{name}" not in arrived]
 
     @property
     def after_round(self) -> int:
@@ -214,9 +200,9 @@ class PartialCheckpoint:
     @property
     def is_complete(self) -> bool:
         """Whether all files have arrived."""
-        return len(self.files.files) == self.num_files
+        return len(self.files) == self.num_files
 
     def to_data(self) -> CheckpointData:
         """Return the complete checkpoint for writing."""
-        files = {**self.files.files, **self.completed}
+        files = dict(sorted(self.files.items()))
         return CheckpointData(self.meta["num_steps"], files, self.meta, self.pause_s)

@@ -28,6 +28,7 @@ from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.events import FaultInjected
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
+from coterie.transport.control.file_offers import OfferClosed, PieceRequest
 from coterie.world import Link, World
 
 
@@ -124,6 +125,10 @@ class Simulation(EffectEngine):
             return
         if agent.main_coroutine is None:
             self._handle_startup_message(name, agent, message)
+            return
+        if agent.worker is not None and isinstance(message, PieceRequest | OfferClosed):
+            for chunk in agent.worker.file_sender.respond(message):
+                self._send_to_coordinator(name, chunk)
             return
         agent.inbox.append(message)
         if agent.main_coroutine.waits_for == "message":

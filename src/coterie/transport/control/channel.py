@@ -117,6 +117,8 @@ class ControlClient:
         self.computing_since_s: float | None = None  # on the monotonic clock, while computing
         self.last_received_s = time.monotonic()
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
+        # Returns True to keep a message from the inbox. It must not block.
+        self.intercept: Callable[[Any], bool] = lambda message: False
         self._endpoint = endpoint
         self._context = _unbounded_context()
         self._outgoing = self._context.socket(zmq.PUSH)
@@ -289,7 +291,8 @@ class ControlClient:
             with self._has_shared_value:
                 self._stop_reason = message.reason
                 self._has_shared_value.notify_all()
-        self.inbox.put(message)
+        if not self.intercept(message):
+            self.inbox.put(message)
 
 
 def make_identity(name: str) -> str:

@@ -18,6 +18,7 @@ from coterie.config.trackers import TrackerName
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
+from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
@@ -62,7 +63,7 @@ class StateChunk(WireMessage):
 
 
 class StateCopied(WireMessage):
-    """The agent has copied its state, which paused training for `pause_s`. Chunks follow."""
+    """The agent has copied its state, which paused training for `pause_s`. Files follow."""
 
     kind: Literal["state-copied"] = "state-copied"
     ticket: int
@@ -76,6 +77,8 @@ class SendState(WireMessage):
     group_version: int
     ticket: int
     includes_model: bool
+    offers_weights: bool = False  # whether to provide pieces of the model that another agent sends
+    lists_pieces: bool = False  # whether a staged file's pieces may save other agents an upload
     # Set after training has ended. This and the next two fields are as in `Block`.
     next_epoch: int | None = None
     epoch_loss: float | None = None
@@ -251,7 +254,7 @@ class Scores(WireMessage):
     round: Count
     metrics: dict[str, float]
     seconds: NonNegative
-    has_best_weights: bool = False  # If true, the weights follow as file chunks.
+    has_best_weights: bool = False  # If true, the weights follow as a file.
 
 
 class RunFailed(WireMessage):
@@ -321,6 +324,7 @@ class Welcome(WireMessage):
     num_files: int = 0  # state files that follow, to resume from
     code_digests: dict[str, str] = Field(default_factory=dict)  # by path of the user's files
     source_files: dict[str, str] = Field(default_factory=dict)  # their text, if it is shipped
+    staging_folder: str = ""  # where a local agent writes large files
 
 
 class WhoAreYou(WireMessage):
@@ -504,13 +508,13 @@ AgentMessage = Annotated[
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
-    | CodeRaised | EpochOrder,
+    | FileOffer | CodeRaised | EpochOrder,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
-    | SharedValue,
+    | PieceRequest | OfferClosed | OfferWeights | SharedValue,
     _BY_KIND,
 ]  # fmt: skip
 

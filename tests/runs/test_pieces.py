@@ -1,0 +1,72 @@
+"""Uploaded pieces wait on disk, and staged files are linked into checkpoints."""
+
+import errno
+import io
+import os
+import random
+import tempfile
+import tracemalloc
+from unittest.mock import Mock
+
+import pytest
+
+from coterie.runs import checkpoint
+from coterie.runs.pieces import JoinedPieces, PieceSpool, piece_spans
+from coterie.runs.staged_files import adopt, stage
+
+CONTENT = random.Random(0).randbytes(3_000_000)
+TOKEN = "a" * 32
+
+
+class FillingFile(io.BytesIO):
+    def write(self, data) -> int:
+        if self.tell() > 400_000:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().write(data[: 400_001 - self.tell()])
+
+
+def spooled(spool, content=CONTENT):
+    spans = piece_spans([10, len(content) - 10])
+    return JoinedPieces([spool.add(content[span.start : span.stop]) for span in spans])
+
+
+def test_a_large_file_is_not_held_in_memory():
+    tracemalloc.start()
+    data = spooled(PieceSpool())
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < len(CONTENT) / 4
+    assert (len(data), b"".join(data.blocks())) == (len(CONTENT), CONTENT)
+
+
+def test_the_disk_may_fill_up(monkeypatch):
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda buffering: FillingFile())
+    assert b"".join(spooled(PieceSpool()).blocks()) == CONTENT
+
+
+def test_only_the_space_of_freed_pieces_is_reused(monkeypatch):
+    file, spool = io.BytesIO(), PieceSpool()
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda buffering: file)
+    kept = spooled(spool)
+    for _ in range(4):
+        spooled(spool, CONTENT[::-1])
+    assert len(file.getvalue()) < 2.1 * len(CONTENT)
+    assert b"".join(kept.blocks()) == CONTENT
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_staged_file_is_linked_into_one_checkpoint(tmp_path, monkeypatch, has_links):
+    if not has_links:
+        monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
+    path = stage(tmp_path, TOKEN, [CONTENT]).path
+    files = {"a": adopt(tmp_path, TOKEN)}
+    first, second = (checkpoint.save(tmp_path, step, files, {}) for step in (1, 2))
+    assert (path.samefile(first / "a"), path.samefile(second / "a")) == (has_links, False)
+    files.clear()
+    assert not path.exists()
+    assert checkpoint.load(first).files == checkpoint.load(second).files == {"a": CONTENT}
+
+
+def test_only_a_token_names_a_staged_file(tmp_path):
+    (tmp_path / "own.key").write_text("secret")
+    assert adopt(tmp_path, "own.key") is None
