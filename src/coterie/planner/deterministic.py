@@ -44,6 +44,8 @@ def check_owner_strategy(job: Job, strategy: Strategy) -> None:
     """Raise an error if a strategy cannot synchronise the heads of tasks that have owners."""
     if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
         return
+    if strategy.is_timed:
+        raise StrategyError(unsupported("timed/place"))
     shares_some = any(isinstance(transform, Only) for transform in strategy.transforms)
     features = {
         "asynchronous": strategy.exchange.asynchronous,

@@ -14,16 +14,19 @@ from torch.utils.data import TensorDataset
 from coterie.agents.group import step
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
+from coterie.leases import count_positions
 from coterie.planner.deterministic import check_deterministic, check_script_strategy
 from coterie.planner.exact import check_exact
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.sync.parser import parse
+from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement import DQN, PPO
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
 from tests.engines.simulation.test_simulation import job
+from tests.support.refusals import refusal
 from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH = 475, 12
@@ -155,12 +158,16 @@ def test_a_round_with_an_invalid_loss_is_trained_again(monkeypatch):
     loss = Supervised.loss
 
     def sometimes_invalid(task, model, batch):
-        is_invalid = model.counts.sum() > 200 and next(calls) % 41 == 0
+        is_invalid = model.counts.sum() > 200 and next(calls) % 17 == 0
         return loss(task, model, batch) * (torch.nan if is_invalid else 1)
 
     monkeypatch.setattr(Supervised, "loss", sometimes_invalid)
-    result = simulate(timed_job(), setup, world())
+    result = simulate(timed_job(checkpoint_every_s=0.5), setup, world())
     assert of_kind(result, "offence")
+    for meta in (each.meta for each in result.checkpoints):
+        rounds = [e for e in of_kind(result, "committed") if e["last_round"] <= meta["round"]]
+        num_trained = sum(count_positions(s) for e in rounds for s in e["leases"].values())
+        assert (num_trained + sum(map(count_positions, meta["free"].values()))) % NUM_TRAIN == 0
     assert_weights_match_the_log(result.events, final_workers(result))
 
 
@@ -220,21 +227,51 @@ def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(seed):
     assert result.summary["epochs"] == 5
 
 
-def test_a_task_that_needs_fixed_rounds_never_gets_timed_ones():
-    class FallingSGD(torch.optim.SGD):
-        rates_fall = True
+class FallingSGD(torch.optim.SGD):
+    rates_fall = True
 
+
+class UnfreezingHooks(TrainingHooks):
+    may_unfreeze = True
+
+
+class Hooked(Supervised):
+    def hooks(self, model, progress):
+        return UnfreezingHooks()
+
+
+@pytest.mark.parametrize(
+    ("kind", "container", "optimizer", "message"),
+    [
+        (Supervised, list, FallingSGD, refusal("timed/falling-rate")),
+        (Hooked, list, torch.optim.SGD, refusal("timed/hooks")),
+        (Supervised, set, torch.optim.SGD, refusal("timed/stream")),
+    ],
+)
+def test_a_task_that_needs_fixed_rounds_is_refused(kind, container, optimizer, message):
+    pairs = container((index, index) for index in range(NUM_TRAIN))
+    task = kind("count", Counter, pairs, pairs, counting().task.criterion)
+    result = simulate(timed_job(), LearnerSetup(task, optimizer), world("ab"))
+    assert message in of_kind(result, "error")[0]["text"]
+    assert not of_kind(result, "block")
+
+
+def test_auto_keeps_fixed_rounds_for_a_task_that_needs_them():
     setup = replace(counting(), optimizer=FallingSGD)
-    refused = simulate(timed_job(), setup, world("ab"))
-    assert "Replace `Timed` with `Every`" in of_kind(refused, "error")[0]["text"]
-    assert not of_kind(refused, "block")
-    free = simulate(timed_job(strategy="auto"), setup, world("ab", 0.02), competing(0, 30))
-    assert "Timed" not in str(of_kind(free, "decision"))
+    result = simulate(timed_job(strategy="auto"), setup, world("ab", 0.02), competing(0, 30))
+    assert "Timed" not in str(of_kind(result, "decision"))
 
 
-@pytest.mark.parametrize("check", [check_deterministic, check_exact, check_script_strategy])
-def test_repeatable_runs_exact_runs_and_scripts_refuse_timed_rounds(check):
-    with pytest.raises((JobError, StrategyError)):
+@pytest.mark.parametrize(
+    ("check", "message"),
+    [
+        (check_deterministic, refusal("deterministic/dynamic")),
+        (check_exact, "Remove `exact`"),
+        (check_script_strategy, refusal("timed/script")),
+    ],
+)
+def test_repeatable_runs_exact_runs_and_scripts_refuse_timed_rounds(check, message):
+    with pytest.raises((JobError, StrategyError), match=message):
         check(parse(TIMED))
 
 

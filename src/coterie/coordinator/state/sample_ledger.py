@@ -136,6 +136,11 @@ class SampleLedger:
         return not self.issued
 
     @property
+    def num_free(self) -> int:
+        """The number of samples that are not leased, in the epochs that have begun."""
+        return sum(map(count_positions, self.free.values()))
+
+    @property
     def num_issued_steps(self) -> int:
         """The optimizer steps of all issued rounds, committed or not."""
         return self.num_steps + sum(issued.num_steps for issued in self.issued.values())
