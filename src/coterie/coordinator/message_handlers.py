@@ -18,17 +18,15 @@ from coterie.coordinator.admission import (
     handle_refused,
 )
 from coterie.coordinator.decisions.measurements import record_report
+from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
-    handle_best_chunk,
     handle_scores,
 )
 from coterie.coordinator.rounds.frozen_weights import (
-    FROZEN_TICKET,
-    completed,
-    handle_frozen_chunk,
     send_withheld_checkpoint,
 )
+from coterie.coordinator.rounds.receive_files import handle_chunk, handle_offer
 from coterie.coordinator.rounds.regroup import handle_reachability
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.base_run import Outbox
@@ -41,9 +39,9 @@ from coterie.machine.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
 from coterie.runs import events
-from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
 from coterie.world import Device, Layer, Link
 
@@ -97,12 +95,10 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
             handle_scores(run, name, message)
         case messages.StateCopied():
             _handle_state_copied(run.results, message)
-        case messages.StateChunk(file=file) if file == BEST_FILE:
-            handle_best_chunk(run, name, message)
-        case messages.StateChunk(ticket=ticket) if ticket == FROZEN_TICKET:
-            handle_frozen_chunk(run.results, name, message)
         case messages.StateChunk():
-            _handle_state_chunk(run.results, outbox, name, message, run.now_s)
+            handle_chunk(run, name, message)
+        case FileOffer():
+            handle_offer(run, name, message)
 
 
 # -- measurements --------------------------------------------------------------------------------
@@ -237,8 +233,12 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     if name in membership.members and membership.members[name].is_outdated:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
+    num_free = progress.ledger.num_free
     progress.commit_reports([report])
+    if report.trained is not None and progress.ledger.num_free > num_free:
+        run.results.partial_checkpoint = None  # It would count the returned samples as trained.
     log_final(run)  # must come first, since the report belongs to the current epoch
+    record_fluctuation(run, name, report)
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
         _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))
@@ -269,27 +269,6 @@ def _handle_state_copied(results: RunResults, message: messages.StateCopied) -> 
     partial = results.partial_checkpoint
     if partial is not None and message.ticket == partial.after_round:
         partial.pause_s = results.last_save_pause_s = max(partial.pause_s, message.pause_s)
-
-
-def _handle_state_chunk(
-    results: RunResults, outbox: Outbox, name: str, chunk: messages.StateChunk, now_s: float
-) -> None:
-    partial = results.partial_checkpoint
-    if partial is None or chunk.ticket != partial.after_round:
-        return
-    folder, _, file = chunk.file.rpartition("/")
-    is_own_state = folder == "state" and file.removesuffix(".safetensors") == name
-    is_model = not folder and name == partial.meta["members"][0]
-    if not (is_own_state or is_model):
-        raise BadMessage(f"{name} sent a checkpoint file that is not its own: {chunk.file!r:.80}")
-    partial.files.add(chunk)
-    if is_model and chunk.file in partial.files.files:
-        if (whole := completed(results, partial.files.files[chunk.file])) is None:
-            results.partial_checkpoint = None  # an earlier coordinator requested it
-            return
-        partial.completed[chunk.file] = whole
-    if partial.is_complete:
-        results.complete_checkpoint(outbox, now_s)
 
 
 def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:

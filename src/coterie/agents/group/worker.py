@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from coterie.agents.frozen_weights import weights_to_send
+from coterie.agents.group.evaluation import evaluate
 from coterie.agents.group.fragment_client import (
     exchange_until,
     known_fragments,
@@ -33,22 +34,23 @@ from coterie.agents.group.step import (
     synchronize,
     train_round,
 )
+from coterie.agents.group.timed_rounds import train_timed_block
 from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
+from coterie.agents.runtime.file_sender import FileCopy
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.best_metric import WantedWeights
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
-from coterie.runs.file_data import FileData, copy_parts
 from coterie.sync.fragments import is_large
 from coterie.tracebacks import is_of_user_code
 from coterie.training.parameter_vector import return_freed_memory
 from coterie.training.serialization import tensor_parts
-from coterie.training.snapshot import MODEL_FILE
+from coterie.training.snapshot import MODEL_FILE, state_file
 from coterie.training.user_loop import LoopEnded
-from coterie.transport.control.file_chunks import split_file
+from coterie.transport.control.file_offers import SPARE_FILE, FileOffer, OfferWeights
 from coterie.transport.control.messages import (
     Block,
     EndProbe,
@@ -177,26 +179,24 @@ class Worker(GroupMember):
                 yield from self._begin_epoch(order)
             case SendState():
                 yield from self._save_state(order)
+            case OfferWeights():
+                yield from self._offer_weights(order)
 
     def _evaluate(self, order: Evaluate) -> effects.EffectGenerator[None]:
         """Evaluate the global parameters on the held-out data, even if the local ones differ."""
         yield from pull_latest_params(self)
-
-        def evaluate() -> dict[str, float]:
-            if (global_params_N := self.constrained_params()) is None:
-                return self.learner.score()
-            local_params_N = self.learner.vector()
-            self.learner.load_vector(global_params_N)
-            metrics = self.learner.score()
-            self.learner.load_vector(local_params_N)
-            return metrics
-
         began_s = yield effects.Now()
-        metrics = yield effects.ComputeMetrics(evaluate, (self.learner.task.num_train // 4,))
+        try:
+            if (evaluation := (yield from evaluate(self, order))) is None:
+                return
+        except Aborted:
+            yield from wait_for_membership(self)
+            return
+        metrics, batches = evaluation
         seconds = (yield effects.Now()) - began_s
         score = _score_if_best(metrics, order.wanted)
         scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
-        yield effects.SendMessage(Scores(round=self.committed_round, **scores))
+        yield effects.SendMessage(Scores(round=self.committed_round, batches=batches, **scores))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
@@ -232,6 +232,9 @@ class Worker(GroupMember):
     def _run_block(self, block: Block) -> effects.EffectGenerator[None]:
         if self.strategy is not None and repr(self.strategy) != block.strategy:
             yield from finish_sync(self)
+        if block.first_step is not None:
+            yield from self._run_timed_block(block)
+            return
         rounds = block.rounds
         last_round = block.first_round + len(rounds) - 1
         if block.digest:
@@ -251,6 +254,15 @@ class Worker(GroupMember):
                 yield from self._run_round(round_number, block, leases)
         if block.tells in (0, last_round):
             yield from self.send_report()
+
+    def _run_timed_block(self, block: Block) -> effects.EffectGenerator[None]:
+        if block.term < self.membership.version or self.name not in self.membership.members:
+            return
+        yield from self.send_report()  # Each timed round needs a report of its own.
+        self.adopt_strategy(block.strategy)
+        self.trust = block.trust
+        yield from self._enter_epoch(block)
+        yield from train_timed_block(self, block)
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
@@ -311,19 +323,42 @@ class Worker(GroupMember):
         began_s = yield effects.Now()
         yield from self.send_best_weights()
         yield from finish_sync(self)
+        if self.has_timed_rounds and order.group_version < self.membership.version:
+            return  # The requested round may have been discarded.
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
         snapshot = self.snapshot()
-        files = snapshot.files(self.name, includes_model=False)
-        if order.includes_model:
+        files = {state_file(self.name): snapshot.state_parts()}
+        if order.includes_model or order.offers_weights:
             model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)
-            files = {MODEL_FILE: copy_parts(tensor_parts(*model)), **files}
+            name = MODEL_FILE if order.includes_model else SPARE_FILE
+            files = {name: tensor_parts(*model), **files}
+        copies = self.file_sender.copy(files)
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:
             self.learner.hooks.finish()
-        yield effects.SendInBackground(lambda: _state_chunks(files, order))
+        yield effects.SendInBackground(partial(self._state_messages, copies, order))
+
+    def _state_messages(
+        self, copies: list[FileCopy], order: SendState
+    ) -> Iterator[StateChunk | FileOffer]:
+        while copies:  # The executor may keep this list for long after the copies were sent.
+            yield from self.file_sender.messages(
+                copies.pop(0),
+                order.ticket,
+                order.chunk_bytes,
+                order.group_version,
+                order.lists_pieces,
+            )
+
+    def _offer_weights(self, order: OfferWeights) -> effects.EffectGenerator[None]:
+        weights = self.learner.weight_views(self.constrained_params())
+        parts = tensor_parts(*weights_to_send(self.learner, weights, order.held_frozen))
+        [copy] = self.file_sender.copy({SPARE_FILE: parts})
+        offers = self.file_sender.messages(copy, self.committed_round, lists_pieces=True)
+        yield effects.SendInBackground(lambda: offers)
 
 
 def _free_scratch_copy(layout: Layout) -> None:
@@ -339,12 +374,6 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
         return None
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, wanted.num_epochs)
     return score if score.beats(wanted.known_value) else None
-
-
-def _state_chunks(files: Mapping[str, FileData], order: SendState) -> Iterator[StateChunk]:
-    """Yield an agent's part of a checkpoint in chunks."""
-    for name, data in files.items():
-        yield from split_file(order.ticket, name, data, chunk_bytes=order.chunk_bytes)
 
 
 # -- asynchronous rounds ---------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.decisions.replanning import check_plan
-from coterie.coordinator.rounds.frozen_weights import completed, send_files
+from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
@@ -21,7 +21,7 @@ from coterie.coordinator.rounds.schedule import (
     request_reports,
     train_for,
 )
-from coterie.coordinator.state.progress import ArrivingFiles, AwaitedBest, PartialCheckpoint
+from coterie.coordinator.state.progress import AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
@@ -30,15 +30,19 @@ from coterie.coordinator.state_cost import (
     estimate_copy_cost,
     estimate_state_cost,
     has_large_weights,
+    lacking_frozen_bytes,
+    weights_helpers,
 )
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
+from coterie.planner.partition.evaluation import divide_evaluation
 from coterie.runs import events
-from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint import describe_layout
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
+from coterie.transport.control.file_offers import OfferWeights
+from coterie.world import World
 
 MAX_EVALUATION_FRACTION = 0.02  # the largest share of time for evaluations within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
@@ -133,9 +137,9 @@ def is_epoch_end_due(run: Run) -> bool:
 
 
 def evaluate(run: Run, trains_on: bool = False) -> Steps:
-    """Have the fastest agent evaluate the model. With `trains_on`, the others keep training.
+    """Evaluate the model. With `trains_on`, one agent does so while the others keep training.
 
-    Otherwise they wait for the result. To shorten that wait, the request is queued behind the
+    Otherwise all wait for the result. To shorten that wait, the request is queued behind the
     issued rounds, and the plan is checked during the evaluation.
     """
     if run.membership.is_aborted or not run.membership.group.members:
@@ -169,11 +173,14 @@ def _request_scores(run: Run) -> Wait:
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
+        bounds=_divide_evaluation(run, world, fastest),
         holds_best=can_best_wait(run),
         held_frozen=results.held_frozen,
         chunk_bytes=chunk_sizes_bytes(run, [fastest])[fastest],
     )
-    run.outbox.send(fastest, order)
+    evaluators = list(order.bounds) or [fastest]
+    for name in evaluators:
+        run.outbox.send(name, order)
 
     def is_done() -> bool:
         scores = results.scores
@@ -182,9 +189,20 @@ def _request_scores(run: Run) -> Wait:
     return Wait(
         lambda: run.membership.is_aborted or is_done(),
         "an agent to evaluate the model",
-        lambda: [fastest],
+        lambda: evaluators,
         expected_s=2 * old_scores.seconds if old_scores else 0.0,
     )
+
+
+def _divide_evaluation(run: Run, world: World, first: str) -> dict[str, tuple[int, ...]]:
+    """Return each agent's test batches, or nothing if one agent should evaluate all of them."""
+    scores, strategy = run.results.undivided_scores, run.planning.strategy
+    if scores is None or scores.batches is None or strategy is None or run.job.deterministic:
+        return {}
+    if run.membership.server.is_used or not strategy.exchange.has_consensus:
+        return {}
+    with_data = (d.name for d in world.devices if d.data_s is None or d.name == first)
+    return divide_evaluation(world.subset(tuple(with_data)), *scores.batches, scores.seconds)
 
 
 def is_save_due(run: Run) -> bool:
@@ -222,15 +240,23 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
     meta = checkpoint_meta(run, after_round)
     run.results.partial_checkpoint = PartialCheckpoint(
-        len(group.members) + 1, meta, is_standby=is_standby, began_s=run.now_s
+        len(group.members) + 1,
+        meta,
+        is_standby=is_standby,
+        began_s=run.now_s,
+        group_version=group.version,
     )
     next_epoch = run.progress.ledger.next_epoch if is_final and run.job.script is None else None
     chunk_bytes = chunk_sizes_bytes(run, group.members)
+    # Every state contains the trained weights, but not the frozen ones.
+    helpers = weights_helpers(run, group.members[0]) if lacking_frozen_bytes(run) else []
     for rank, name in enumerate(group.members):
         request = messages.SendState(
             group_version=group.version,
             ticket=after_round,
             includes_model=rank == 0,
+            offers_weights=name in helpers,
+            lists_pieces=not all(map(run.is_local, group.members)),
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
@@ -328,7 +354,8 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     if not run.speaks_for_all(name):
         return
     results = run.results
-    results.scores = scores
+    results.undivided_scores = scores if scores.batches else results.undivided_scores
+    results.scores, results.has_lost_best = scores, False
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
@@ -340,23 +367,10 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
             run.job.best, run.job.task.scores if run.job.task else [*scores.metrics]
         )
         results.awaited_best = AwaitedBest(name, scores.round, scores.metrics[best.metric])
-
-
-def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
-    """Add a chunk of the best weights, and have them written once they are complete."""
-    if not run.speaks_for_all(name):
-        return
-    results = run.results
-    assembler = results.incoming_best.setdefault(name, ArrivingFiles())
-    assembler.add(chunk)
-    if (data := assembler.files.pop(BEST_FILE, None)) is None:
-        return
-    if (whole := completed(results, data)) is not None:
-        run.outbox.best_weights.append((BEST_FILE, whole))
-    awaited = results.awaited_best
-    if awaited is not None and (awaited.member, awaited.round) == (name, chunk.ticket):
-        results.best_value = results.best_value if whole is None else awaited.value
-        results.awaited_best = None
+        for helper in () if run.is_ending else weights_helpers(run, name):
+            version = run.membership.group.version
+            order = OfferWeights(group_version=version, held_frozen=results.held_frozen)
+            run.outbox.send(helper, order)
 
 
 COPY_INTERVAL_S = 2.0

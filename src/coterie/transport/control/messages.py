@@ -9,15 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 from pydantic import Field, model_validator
 
 from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
-from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
+from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
+from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
@@ -62,7 +63,7 @@ class StateChunk(WireMessage):
 
 
 class StateCopied(WireMessage):
-    """The agent has copied its state, which paused training for `pause_s`. Chunks follow."""
+    """The agent has copied its state, which paused training for `pause_s`. Files follow."""
 
     kind: Literal["state-copied"] = "state-copied"
     ticket: int
@@ -76,6 +77,8 @@ class SendState(WireMessage):
     group_version: int
     ticket: int
     includes_model: bool
+    offers_weights: bool = False  # whether to provide pieces of the model that another agent sends
+    lists_pieces: bool = False  # whether a staged file's pieces may save other agents an upload
     # Set after training has ended. This and the next two fields are as in `Block`.
     next_epoch: int | None = None
     epoch_loss: float | None = None
@@ -124,6 +127,7 @@ class TaskReady(WireMessage):
     max_steps: Count = 0  # after which a script's loop ends, if that is known
     counts_steps: bool = False  # whether a framework passes through every step on every agent
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
+    fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
 
 
 class JobRefused(WireMessage):
@@ -214,6 +218,7 @@ class RoundReport(WireMessage):
     learning_rate: float | None = None  # the first parameter group's rate
     excess_cost: float = 0.0  # the samples' work beyond that of average ones, in average samples
     data_s: NonNegative | None = None  # to receive a sample; the other times do not include it
+    trained: dict[str, tuple[Span, ...]] | None = None  # each agent's positions in a timed round
 
 
 class Reconnected(WireMessage):
@@ -244,6 +249,13 @@ class Rejection(WireMessage):
     reason: str
 
 
+class ScoreBatchInfo(NamedTuple):
+    """The batches of an evaluation that could be divided among agents."""
+
+    bounds: tuple[Count, ...]  # the indices at which they begin and end
+    output_bytes: Count
+
+
 class Scores(WireMessage):
     """The evaluation metrics of the synchronised model after `round`."""
 
@@ -251,7 +263,8 @@ class Scores(WireMessage):
     round: Count
     metrics: dict[str, float]
     seconds: NonNegative
-    has_best_weights: bool = False  # If true, the weights follow as file chunks.
+    batches: ScoreBatchInfo | None = None  # if this agent evaluated all of them
+    has_best_weights: bool = False  # If true, the weights follow as a file.
 
 
 class RunFailed(WireMessage):
@@ -321,6 +334,7 @@ class Welcome(WireMessage):
     num_files: int = 0  # state files that follow, to resume from
     code_digests: dict[str, str] = Field(default_factory=dict)  # by path of the user's files
     source_files: dict[str, str] = Field(default_factory=dict)  # their text, if it is shipped
+    staging_folder: str = ""  # where a local agent writes large files
 
 
 class WhoAreYou(WireMessage):
@@ -408,10 +422,14 @@ class Block(WireMessage):
     least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
     grid: int = 0  # the positions of a step, if steps follow the batches of a script's loader
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
+    first_step: int | None = None  # the run's steps before this block, if its rounds are timed
+    round_s: float = 0.0  # the predicted length of a timed round
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
         """The leases of each round, by agent."""
+        if self.first_step is not None:
+            return cut_timed_block(self.spans, self.shares, self.every)
         return cut_block(
             self.spans, self.shares, self.every, self.batch, self.parts, self.least, self.grid
         )
@@ -423,6 +441,8 @@ class Evaluate(WireMessage):
     kind: Literal["evaluate"] = "evaluate"
     group_version: int
     wanted: WantedWeights | None = None
+    # The bounds of each agent's test batches, if they are divided. The first agent responds.
+    bounds: dict[str, tuple[int, ...]] = Field(default_factory=dict)
     holds_best: bool = False  # whether to hold the weights until the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES
@@ -504,13 +524,13 @@ AgentMessage = Annotated[
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
-    | CodeRaised | EpochOrder,
+    | FileOffer | CodeRaised | EpochOrder,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
-    | SharedValue,
+    | PieceRequest | OfferClosed | OfferWeights | SharedValue,
     _BY_KIND,
 ]  # fmt: skip
 
