@@ -71,10 +71,10 @@ def prefer_current(decision: Decision, layout: Layout, current: Strategy | None)
 
 
 def begins_timed_rounds(current: Option, other: Option) -> bool:
-    """Return whether a change lets the same agents end their local steps by the clock."""
+    """Return whether a change moves the same agents from fixed to timed rounds."""
     before, after = parse(current.strategy), parse(other.strategy)
     is_same_group = current.shares.keys() == other.shares.keys()
-    return is_same_group and before.has_local_steps and after.is_timed and not before.is_timed
+    return is_same_group and after.is_timed and not before.is_timed
 
 
 def _option_with_all(decision: Decision, layout: Layout, current: Strategy | None) -> Option:
