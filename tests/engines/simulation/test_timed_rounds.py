@@ -109,7 +109,7 @@ def seeds(num_quick, num):
     return [pytest.param(seed, marks=mark) for seed, mark in enumerate(marks)]
 
 
-@pytest.mark.parametrize("seed", seeds(4, 120))
+@pytest.mark.parametrize("seed", seeds(2, 120))
 def test_every_sample_enters_the_model_once_despite_faults(seed):
     given = timed_job(score_every=1 + seed % 3, checkpoint_every_s=3.0)
     links = world(latency_s=[0.005, 0.08][seed % 2])
@@ -144,7 +144,7 @@ def test_a_run_resumes_within_an_epoch_on_other_agents(seed):
     assert_weights_match_the_log([*second.events, *kept, *epochs], final_workers(second))
 
 
-@pytest.mark.parametrize("seed", seeds(2, 20))
+@pytest.mark.parametrize("seed", seeds(1, 20))
 def test_a_schedule_follows_the_group_and_ends_with_the_last_step(seed):
     scheduler = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=1.0, total_steps=93)
     setup = counting(scheduler=scheduler, scheduler_every="step")
@@ -217,7 +217,7 @@ def test_auto_chooses_timed_rounds_only_if_speeds_fluctuate(fluctuates, given, i
     assert audit(result.events).is_exact
 
 
-@pytest.mark.parametrize("seed", seeds(1, 40))
+@pytest.mark.parametrize("seed", seeds(0, 40))
 def test_auto_changes_between_fixed_and_timed_rounds_despite_faults(seed):
     faults = [replace(f, at_s=f.at_s + 5) for f in random_faults(seed) if f.kind != "slow"]
     given = timed_job(strategy="auto", until={"epochs": 5})
@@ -298,3 +298,11 @@ def test_the_planner_corrects_a_lasting_prediction_error(monkeypatch):
     assert first["error"] > 0.3
     assert of_kind(result, "decision")[-1]["world"]["time_factors"][0][1] > 1.3
     assert abs(last["error"]) < first["error"] / 2
+
+
+def test_machines_that_slow_down_do_not_count_against_the_kind_of_round():
+    drift = [Fault(name, at_s, kind="slow", factor=1.04) for name in "ab" for at_s in range(3, 24)]
+    faults = [*drift, Fault("a", 20.0, kind="slow", factor=2.0)]
+    result = simulate(timed_job(), counting(), world("ab"), faults)
+    factors = dict(of_kind(result, "decision")[-1]["world"]["time_factors"])
+    assert factors["timed"] < 1.05 < factors["steps"]

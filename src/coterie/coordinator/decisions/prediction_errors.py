@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from coterie.coordinator.state.run_state import Run
 from coterie.planner.cost.goodput import predict
-from coterie.planner.cost.round_errors import round_kind
+from coterie.planner.cost.round_errors import STEPS, round_kind
 from coterie.planner.cost.throughput import Throughput
 from coterie.transport.control.messages import RoundReport
 
@@ -23,10 +23,17 @@ def record_fluctuation(run: Run, name: str, report: RoundReport) -> None:
     expected_s = report.num_steps * device.overhead_s + report.num_samples * device.per_sample_s
     if expected_s > 0 and 0 < (ratio := report.compute_s / expected_s) < math.inf:
         run.measurements.fluctuation.add(name, ratio, report.cohort)
+        run.measurements.prediction_errors.add_work(
+            name, report.num_steps, report.num_samples, report.compute_s
+        )
 
 
 def record_prediction_error(run: Run) -> None:
-    """Compare the plan's recent throughput with what the updated estimates predict."""
+    """Compare the plan's recent throughput with its prediction. Call it before estimates change.
+
+    The error of the step times is recorded separately. Otherwise, machines that slow down would
+    make the current kind of round look worse than the others.
+    """
     measurements, plan, strategy = run.measurements, run.planning.plan, run.planning.strategy
     if plan is None or strategy is None or run.layout is None or run.planning.is_asynchronous:
         return
@@ -38,8 +45,15 @@ def record_prediction_error(run: Run) -> None:
     if seconds < MIN_INTERVAL_S or now.num_rounds - before.num_rounds < MIN_ROUNDS:
         return
     measurements.compared_throughput = {number: replace(now)}
-    world = replace(run.world.subset(tuple(plan.shares)), time_factors=())
-    if num_samples > 0 and len(world.devices) == len(plan.shares):
+    world, errors = run.world.subset(tuple(plan.shares)), measurements.prediction_errors
+    ratio = errors.step_ratio(world)
+    errors.begin_interval()
+    devices = tuple(
+        replace(each, overhead_s=ratio * each.overhead_s, per_sample_s=ratio * each.per_sample_s)
+        for each in world.devices
+    )
+    if num_samples > 0 and len(devices) == len(plan.shares):
+        world = replace(world, devices=devices, time_factors=())
         predicted_per_s = predict(world, run.layout, strategy, plan.shares).throughput_per_s
-        kind = round_kind(strategy, len(plan.shares))
-        measurements.prediction_errors.add(kind, seconds * predicted_per_s / num_samples)
+        errors.add(round_kind(strategy, len(devices)), seconds * predicted_per_s / num_samples)
+        errors.add(STEPS, ratio)

@@ -233,6 +233,7 @@ def adopt_decision(run: Run, decision: Decision) -> None:
     excluded = planning.excluded_members(run.now_s) & run.membership.members.keys()
     planning.left_out = (considered | excluded) - option.shares.keys()
     run.measurements.member_timings.clear()
+    run.measurements.prediction_errors.begin_interval()
     run.measurements.throughput.begin(
         "ours" if is_everyone_working(run) else "fewer", decision.number
     )
@@ -319,8 +320,8 @@ def check_plan(run: Run) -> None:
     if planning.replan_cause:
         return
     planning.last_replan_check_s = run.now_s
-    update_estimates(run)
     record_prediction_error(run)
+    update_estimates(run)
     if run.job.deterministic or run.needs_stable_shares:
         return
     reprobe_left_out(run)

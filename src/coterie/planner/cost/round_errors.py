@@ -13,6 +13,7 @@ from coterie.world import World
 NUM_SPREADS, MIN_SPREADS = 48, 5
 NUM_IGNORED_SPREADS = 3  # A lasting change of speed causes a few large ones, until it is planned.
 NUM_ERRORS, MIN_ERRORS = 7, 3
+STEPS = "steps"  # the key for the error of step times, which all kinds of round share
 MIN_LOG_ERROR = 0.03  # Smaller errors cannot be told from the timing of reports.
 
 
@@ -70,13 +71,9 @@ def round_kind(strategy: Strategy, num_members: int) -> str:
 
 
 def time_factor(world: World, kind: str) -> float:
-    """Return the measured over the predicted time for a kind of round.
-
-    A kind that has not run yet gets the mean of the others, so that it is not chosen merely because
-    its error is unknown.
-    """
+    """Return the measured over the predicted time for a kind of round."""
     factors = dict(world.time_factors)
-    return factors.get(kind) or fmean(factors.values()) if factors else 1.0
+    return factors.get(STEPS, 1.0) * factors.get(kind, 1.0)
 
 
 class PredictionErrors:
@@ -91,6 +88,22 @@ class PredictionErrors:
 
     def __init__(self) -> None:
         self._ratios: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=NUM_ERRORS))
+        self._work: dict[str, tuple[int, int, float]] = {}  # steps, samples and seconds, by agent
+
+    def add_work(self, name: str, num_steps: int, num_samples: int, compute_s: float) -> None:
+        """Add steps that an agent has taken in the current interval."""
+        steps, samples, seconds = self._work.get(name, (0, 0, 0.0))
+        self._work[name] = steps + num_steps, samples + num_samples, seconds + compute_s
+
+    def begin_interval(self) -> None:
+        """Forget the work so far."""
+        self._work.clear()
+
+    def step_ratio(self, world: World) -> float:
+        """Return the measured over the estimated time of the interval's steps."""
+        work = [(d, *self._work[d.name]) for d in world.devices if d.name in self._work]
+        expected_s = sum(steps * d.overhead_s + num * d.per_sample_s for d, steps, num, _ in work)
+        return sum(seconds for *_, seconds in work) / expected_s if work else 1.0
 
     def add(self, kind: str, ratio: float) -> None:
         """Add the ratio of an interval's duration to its uncorrected prediction."""
