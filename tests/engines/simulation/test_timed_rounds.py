@@ -303,6 +303,7 @@ def test_the_planner_corrects_a_lasting_prediction_error(monkeypatch):
 def test_machines_that_slow_down_do_not_count_against_the_kind_of_round():
     drift = [Fault(name, at_s, kind="slow", factor=1.04) for name in "ab" for at_s in range(3, 24)]
     faults = [*drift, Fault("a", 20.0, kind="slow", factor=2.0)]
-    result = simulate(timed_job(), counting(), world("ab"), faults)
+    given = timed_job(until={"epochs": 5}, score_every=5)
+    result = simulate(given, counting(), world("ab"), faults)
     factors = dict(of_kind(result, "decision")[-1]["world"]["time_factors"])
     assert factors["timed"] < 1.05 < factors["steps"]
