@@ -25,6 +25,7 @@ from coterie.runs.event_log import follow, read
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
+os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
 # Only the hosts of tests/support/private_network.py may send discovery packets. All other child
 # processes inherit the variable, and this process cannot even import the library.
 os.environ["COTERIE_DISCOVERY"] = "off"

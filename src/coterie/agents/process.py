@@ -20,6 +20,7 @@ from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.files.run_files import RunFiles
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.group.worker import Worker
+from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
@@ -219,6 +220,7 @@ def _run_job(
         client.send(message := describe_raised(error))
         print(hide_secrets(message.traceback), file=sys.stderr)
         raise AgentFailed(message.reason) from None
+    worker.profile_steps = StepProfiler(job, hello)
     client.send(worker.learner.ready())
     with repeatable(job.deterministic):
         reason = run_effects(worker.run_loop(), execute)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -68,6 +68,7 @@ from coterie.transport.control.messages import (
     SendState,
     StateChunk,
     StateCopied,
+    StepProfile,
     Stop,
     UserEpochStarted,
     UserLoopEnded,
@@ -78,6 +79,8 @@ from coterie.types import Layout
 
 class Worker(GroupMember):
     """The run loop of one agent, from its first order to its last."""
+
+    profile_steps: Callable[..., effects.EffectGenerator[StepProfile]] = staticmethod(probe_steps)
 
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Carry out orders until told to stop, and return the reason."""
@@ -138,7 +141,7 @@ class Worker(GroupMember):
                 self.batch_in_progress = max(order.batch_sizes)
                 free_bytes = self.hello.memory_bytes if self.hello else math.inf
                 is_awaited = yield effects.WatchMessages(EndProbe)
-                profile = yield from probe_steps(self.learner, order, free_bytes, is_awaited)
+                profile = yield from self.profile_steps(self.learner, order, free_bytes, is_awaited)
                 _free_scratch_copy(self.layout)
                 cores = {"cores": self.get_granted_cores()}
                 yield effects.SendMessage(profile.model_copy(update=cores))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import combinations
 from statistics import fmean, median
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen, frozen_weights
 from coterie.agents.profiling.layer_costs import measure_layers
+from coterie.agents.profiling.remembered import StepRecords, StepTimes, recall, remember
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
@@ -40,8 +42,21 @@ NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
 OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
+CHECK_WIDTH, NUM_CHECK_PRODUCTS = 512, 20  # about 0.1 s on one core
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Effort:
+    """How much time a measurement may take."""
+
+    max_probe_s: float = MAX_PROBE_S
+    max_sample_s: float = MAX_STEP_S  # If one micro-batch takes longer, nothing else is timed.
+    recalls: bool = False  # whether an earlier run's record may replace the timing
+
+
+THOROUGH = Effort()
 
 
 def probe_steps(
@@ -49,6 +64,8 @@ def probe_steps(
     probe: ProbeSteps,
     free_bytes: float = math.inf,
     is_awaited: Callable[[], bool] = lambda: False,
+    effort: Effort = THOROUGH,
+    records: StepRecords | None = None,
 ) -> effects.EffectGenerator[StepProfile]:
     """Time training steps at each batch size, on a scratch copy of the learner.
 
@@ -57,38 +74,89 @@ def probe_steps(
     shapes, and batches that do not fit are not tried. Slow models are timed less often and on
     smaller batches, and the timing stops once `is_awaited` says that other agents are waiting.
     """
-    scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
-    timings: list[tuple[int, float]] = []
-    small = min(probe.batch_sizes) if learner.accumulating_task is None else 1
-    measure = partial(_measure_saved, scratch, _random_indices(learner, rng, small))
-    small_bytes, warm_up_s = yield from _timed(measure, small)
-    saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
-    large = max(probe.batch_sizes)
-    largest_bytes = small_bytes / small * large  # parameters count in it
+    trial, large = _Trial(learner, probe, effort, is_awaited), max(probe.batch_sizes)
+    if learner.accumulating_task is None:
+        check_s = yield from trial.warm_up()
+    else:  # Even one sample takes long, and the task itself keeps within the free memory.
+        check_s = (yield from _time_products(learner.setup.device)) if records else MIN_STEP_S
+    small_bytes = trial.saved.get(trial.small, 0)
+    largest_bytes = small_bytes / trial.small * large  # parameters count in it
     estimate, warning = yield from _estimate_memory(learner, large, largest_bytes, free_bytes)
     sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
-    draw = partial(_random_indices, learner, rng)
-    if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
-        batches = [draw(size) for size in _affordable_sizes(sizes, warm_up_s / small)]
-        first_s = warm_up_s + (yield from _start_optimizer(scratch))
-        if not _is_warm_up_enough(learner, warm_up_s):
-            timings = yield from _time_long_steps(scratch, batches, saved, is_awaited)
-        timings = timings or [(small, first_s)]
-    for size in () if is_slow else sizes:
-        timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
-    skips_layers = is_slow and not probe.cuts and is_awaited()  # another agent measures them
-    layers = measure_layers(scratch, draw(small), probe.cuts, is_slow)
-    chain = () if skips_layers else (yield from layers)
-    fixed_bytes, bytes_per_sample = estimate or (held_bytes, _sample_bytes(saved))
+    path = records.path(learner, sizes, probe.cuts, small_bytes) if records else None
+    times = recall(path, check_s) if path and effort.recalls else None
+    if times is None:
+        times = yield from trial.measure(sizes, check_s)
+        if path and not trial.is_cut_short:
+            remember(path, times)
+    by_activations = _held_bytes(learner), _sample_bytes(times.saved_bytes)
+    fixed_bytes, bytes_per_sample = estimate or by_activations
     return StepProfile(
-        timings=tuple(timings),
+        timings=times.timings,
         fixed_bytes=int(fixed_bytes),
         bytes_per_sample=bytes_per_sample,
-        chain=chain,
+        chain=times.chain,
         warning=warning,
         frozen_digest=describe_frozen(learner).digest,
         frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+class _Trial:
+    """Times steps on a scratch copy, which is created only if it is needed."""
+
+    def __init__(
+        self,
+        learner: ModelLearner,
+        probe: ProbeSteps,
+        effort: Effort,
+        is_awaited: Callable[[], bool],
+    ) -> None:
+        self._learner, self._probe, self._effort = learner, probe, effort
+        self._is_awaited = is_awaited
+        self._draw = partial(_random_indices, learner, np.random.default_rng(0))
+        self.small = min(probe.batch_sizes) if learner.accumulating_task is None else 1
+        self.saved: dict[int, int] = {}  # bytes by batch size
+        self.is_cut_short = False
+
+    def warm_up(self) -> effects.EffectGenerator[float]:
+        """Compute the gradient of a small batch unless that is done, and return its seconds."""
+        if not self.saved:
+            self._scratch = self._learner.scratch_copy()
+            measure = partial(_measure_saved, self._scratch, self._draw(self.small))
+            self.saved[self.small], self._warm_up_s = yield from _timed(measure, self.small)
+        return self._warm_up_s
+
+    def measure(self, sizes: Sequence[int], check_s: float) -> effects.EffectGenerator[StepTimes]:
+        """Time steps of these sizes, and the model's layers."""
+        warm_up_s = yield from self.warm_up()
+        scratch, probe, effort, saved = self._scratch, self._probe, self._effort, self.saved
+        timings: list[tuple[int, float]] = []
+        sample_s = warm_up_s / self.small
+        is_slow = scratch.collector is None and _is_slow(sample_s, sizes, probe.seconds, effort)
+        if is_slow:
+            batches = [self._draw(size) for size in _affordable_sizes(sizes, sample_s)]
+            first_s = warm_up_s + (yield from _start_optimizer(scratch))
+            if not _is_warm_up_enough(self._learner, warm_up_s, effort):
+                timings = yield from _time_long_steps(scratch, batches, saved, self._is_awaited)
+                self.is_cut_short = self._is_awaited()
+            timings = timings or [(self.small, first_s)]
+        for size in () if is_slow else sizes:
+            timings += yield from _time_steps(scratch, self._draw(size), saved, probe.seconds)
+        skips_layers = is_slow and not probe.cuts and self._is_awaited()  # others measure them
+        layers = measure_layers(scratch, self._draw(self.small), probe.cuts, is_slow)
+        chain = () if skips_layers else (yield from layers)
+        return StepTimes(timings=tuple(timings), saved_bytes=saved, chain=chain, check_s=check_s)
+
+
+def _time_products(device: str) -> effects.EffectGenerator[float]:
+    """Time a fixed number of matrix products, which shows whether a device's speed has changed."""
+    matrix = torch.ones(CHECK_WIDTH, CHECK_WIDTH, device=device)
+
+    def multiply() -> float:
+        return sum(float((matrix @ matrix)[0, 0]) for _ in range(NUM_CHECK_PRODUCTS))
+
+    return (yield from _timed(multiply, 0))[1]
 
 
 def _estimate_memory(
@@ -124,21 +192,23 @@ def _held_bytes(learner: ModelLearner) -> int:
     return sum(num_bytes(p) * (4 if p.requires_grad else 1) for p in learner.model.parameters())
 
 
-def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
+def _is_slow(
+    sample_s: float, sizes: Sequence[int], seconds: float, effort: Effort = THOROUGH
+) -> bool:
     """Return whether several steps of each size would delay the run, given a high `sample_s`.
 
     >>> _is_slow(0.01, (8, 64), 0.6), _is_slow(0.3, (2, 12), 0.6)
     (False, True)
     """
-    return MIN_STEPS * sample_s * sum(sizes) > MAX_PROBE_S + len(sizes) * seconds
+    return MIN_STEPS * sample_s * sum(sizes) > effort.max_probe_s + len(sizes) * seconds
 
 
-def _is_warm_up_enough(learner: ModelLearner, warm_up_s: float) -> bool:
+def _is_warm_up_enough(learner: ModelLearner, warm_up_s: float, effort: Effort) -> bool:
     """Return whether a slow step consists of micro-batches, so that one sample predicts its time.
 
     Only the faster agents would finish further steps, and the slowest would look slower than it is.
     """
-    return learner.accumulating_task is not None and warm_up_s > MAX_STEP_S
+    return learner.accumulating_task is not None and warm_up_s > effort.max_sample_s
 
 
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.agents.group.worker import Worker
+from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.executor import run_effects
@@ -462,6 +463,7 @@ class GroupAgent(ScriptAgent):
             file_sender=context.file_sender,
             get_granted_cores=make_cores_reader(context.hello.device),
         )
+        worker.profile_steps = StepProfiler(context.job, context.hello)
         self._collectives = StepCollectives(worker, context.execute)
         if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
             loop.order.has_coupled_samples = True

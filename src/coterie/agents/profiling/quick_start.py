@@ -1,0 +1,45 @@
+"""Keeps an agent's first measurement short, because its real steps soon correct the estimate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from coterie.agents.profiling.remembered import StepRecords
+from coterie.agents.profiling.speed import THOROUGH, Effort, probe_steps
+from coterie.agents.runtime import effects
+from coterie.config.job import Job
+from coterie.machine.resources import cpu_quota_cores, granted_cores
+from coterie.training.learner import ModelLearner
+from coterie.transport.control.messages import Hello, ProbeSteps, StepProfile
+
+BRIEF = Effort(max_probe_s=1.0, max_sample_s=0.2, recalls=True)
+BRIEF_S = 0.05  # for each batch size
+
+
+@dataclass
+class StepProfiler:
+    """Responds to an agent's probes. Later ones are thorough, since they delay no training."""
+
+    job: Job
+    hello: Hello
+    has_probed: bool = False
+
+    def __call__(
+        self,
+        learner: ModelLearner,
+        probe: ProbeSteps,
+        free_bytes: float,
+        is_awaited: Callable[[], bool],
+    ) -> effects.EffectGenerator[StepProfile]:
+        job, cores = self.job, granted_cores()
+        # A job with baselines reports the measured speeds as results.
+        is_brief, self.has_probed = not (self.has_probed or job.baselines), True
+        # A CPU quota lets a short burst run at full speed.
+        is_throttled = job.agents.speeds is not None or (cpu_quota_cores() or 1) % 1 > 0
+        if is_brief and not is_throttled:
+            probe = probe.model_copy(update={"seconds": min(probe.seconds, BRIEF_S)})
+        agent = self.hello.name, self.hello.device, self.hello.limit_bytes, cores
+        scope = job.task, job.script, job.deterministic, job.agents.local, job.agents.speeds, agent
+        records, effort = StepRecords.of_user(repr(scope)), BRIEF if is_brief else THOROUGH
+        return probe_steps(learner, probe, free_bytes, is_awaited, effort, records)
