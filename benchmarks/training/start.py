@@ -75,14 +75,14 @@ def time_replacement(cache: str) -> float:
     with running(cache, job) as (process, folder):
         events = follow(folder / "runs/start/events.jsonl", lambda: process.poll() is not None)
 
-        def wait_for(**fields: str) -> Any:
-            return next(event for event in events if fields.items() <= event.items())
+        def wait_for(*keys: str, **fields: str) -> Any:
+            return next(e for e in events if fields.items() <= e.items() and {*keys} <= e.keys())
 
-        pid = wait_for(kind="agent", member="agent-1", state="joined")["pid"]
+        pid = wait_for("pid", kind="agent", member="agent-1")["pid"]
         wait_for(kind="work", member="agent-1")
         killed_s = time.time()
         os.kill(pid, signal.SIGKILL)
-        pid = wait_for(kind="agent", member="agent-1", state="joined")["pid"]
+        pid = wait_for("pid", kind="agent", member="agent-1")["pid"]
         measured_s = wait_for(kind="measured", member="agent-1")["time_s"]
         wait_for(kind="work", member="agent-1")
         return first_batch_s(folder, measured_s, pid) - killed_s

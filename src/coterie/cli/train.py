@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from pathlib import Path
@@ -39,7 +40,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
-from coterie.launch.early_imports import fork_server, fork_server_for
+from coterie.launch.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.event_text import Event, EventCallback
@@ -241,10 +242,11 @@ def train(
         coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
         coterie train job.yaml --resume --epochs 30
     """
-    with command_output(as_json) as write_output:
+    with command_output(as_json) as write_output, ExitStack() as stack:
+        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        stack.enter_context(fork_server_for_file(path, overrides))
         from coterie.config.job import load_job
 
-        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
         if options.is_data(path):
             if options.resume or options.resume_from or options.continues:
                 raise JobError(
@@ -285,6 +287,7 @@ def run_job(
     with fork_server_for(job):
         from coterie.launch.choose_trainer import launch
 
+        gc.freeze()  # Collecting the imported modules would delay the exit.
         with screen as shown, _showing_how_to_join(job, invites, shown, write_output) as show:
             result = launch(job, runs=runs, resume=resume_path, show=show)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])

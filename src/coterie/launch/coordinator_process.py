@@ -6,6 +6,7 @@ command. Loads no torch.
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import random
@@ -450,4 +451,5 @@ def main(
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    gc.freeze()  # Collecting the imported modules would delay the exit.
     sys.exit(main(*sys.argv[1:]))

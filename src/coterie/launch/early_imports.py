@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path
@@ -16,8 +17,9 @@ if TYPE_CHECKING:
     from coterie.config.job import Job
 
 FORK_VARIABLE = "COTERIE_FORK"
-Workload = Literal["script", "task", "language_model"]
+Workload = Literal["script", "task", "language_model", "job_file"]
 
+_NUM_AGENTS = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
 _running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None)
 
 
@@ -28,33 +30,56 @@ def can_fork() -> bool:
 
 
 @contextmanager
-def fork_server(workload: Workload, source: Path | None = None) -> Iterator[ForkServer | None]:
-    """Run a fork server, unless an enclosing block has one. `source` is the user's first module."""
+def fork_server(
+    workload: Workload, source: Path | str = "", *overrides: str
+) -> Iterator[ForkServer | None]:
+    """Run a fork server, unless an enclosing block has one. `source` is a module or a job file."""
     with ExitStack() as stack:
         if _running.get() is None and can_fork():
             with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
-                server = ForkServer.start("coterie.launch.preload", workload, str(source or ""))
+                server = ForkServer.start(
+                    "coterie.launch.preload", workload, str(source), *overrides
+                )
                 stack.callback(_running.reset, _running.set(stack.enter_context(server)))
         yield _running.get()
 
 
 def fork_server_for(job: Job) -> AbstractContextManager[ForkServer | None]:
     """Run a fork server if the job is known to have agent processes on this machine."""
+    is_single = job.agents.local in (1, "auto") and not job.agents.remote and job.script is None
+    if job.engine.kind != "local" or job.agents.local == 0 or is_single:
+        return nullcontext()
+    return fork_server(*workload_of(job))
+
+
+def fork_server_for_file(
+    path: Path, overrides: Sequence[str]
+) -> AbstractContextManager[ForkServer | None]:
+    """Run a fork server if a job file seems to have several local agents.
+
+    Loading the job would first take half a second of imports. A wrong guess only costs time.
+    """
+    with suppress(OSError, ValueError):
+        if path.suffix in (".yaml", ".yml") and path.is_file():
+            counts = _NUM_AGENTS.findall("\n".join([path.read_text("utf-8"), *overrides]))
+            if counts and int(counts[-1]) > 1:
+                return fork_server("job_file", path, *overrides)
+    return nullcontext()
+
+
+def workload_of(job: Job) -> tuple[Workload, Path | str]:
+    """Return what a job's agents run, and the user's module that they import first."""
     from coterie.config.language_model import LanguageModelSpec
     from coterie.config.user_code import called_names
 
-    if job.engine.kind != "local" or job.agents.local == 0:
-        return nullcontext()
     if job.script is not None:
-        return fork_server("script", Path(job.root, job.script.path))
-    if job.agents.local in (1, "auto") and not job.agents.remote:
-        return nullcontext()
+        return "script", Path(job.root, job.script.path)
     modules = {call.partition(":")[0] for call in called_names(job)}
     own = [name for name in modules if name.partition(".")[0] not in ("torch", "coterie")]
     if isinstance(job.task, LanguageModelSpec) and not own:
-        return fork_server("language_model")
+        return "language_model", ""
     # Of several modules, any one might prepare the environment for the imports of the others.
-    return fork_server("task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else None)
+    return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""
 
 
 def stop_fork_server() -> None:

@@ -13,7 +13,12 @@ from pathlib import Path
 
 from coterie.engines.processes.fork_server import serve
 
-AGENT_MODULES = ("coterie.cli", "coterie.agents.process", "coterie.machine.throttle")
+AGENT_MODULES = (
+    "coterie.cli",
+    "coterie.agents.process",
+    "coterie.machine.throttle",
+    "numpy.random",
+)
 LANGUAGE_MODEL_NAMES = (
     *("transformers:AutoModelForCausalLM", "transformers:AutoTokenizer"),
     *("transformers:PreTrainedModel", "coterie.tasks.language_model.task:", "peft:"),
@@ -52,8 +57,10 @@ def leading_imports(source: str | bytes) -> Iterator[str]:
                 return
 
 
-def preload(workload: str, source: str) -> str:
+def preload(workload: str, source: Path | str, *overrides: str) -> str:
     """Import what the agents need, and return why they must not be forked, or ""."""
+    from coterie.config.job import load_job
+    from coterie.launch.early_imports import workload_of
     from coterie.machine.resources import visible_gpus
     from coterie.machine.torch_internals import defer_compiler
 
@@ -62,6 +69,8 @@ def preload(workload: str, source: str) -> str:
         importlib.import_module(module)
     if visible_gpus():  # Other libraries may query the GPUs, of which each agent gets its own.
         return ""
+    if workload == "job_file":
+        workload, source = workload_of(load_job(Path(source), overrides))
     if workload == "language_model":
         with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
             for name in LANGUAGE_MODEL_NAMES:
