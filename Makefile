@@ -126,6 +126,16 @@ doctests: $(READY)
 bench: $(READY)
 	$(BIN)/python -m benchmarks.$(or $(B),bench_overhead) $(ARGS)
 
+# The figures and the chart of the README. This needs root and the data in benchmarks/README.md.
+TORCHFT_VENV ?= .venv-torchft
+.PHONY: bench-headline
+bench-headline: libraries $(TORCHFT_VENV)/.stamp
+	$(LIBRARIES)/bin/python -m benchmarks.headline --peers-python $(abspath $(TORCHFT_VENV))/bin/python $(ARGS)
+$(TORCHFT_VENV)/.stamp: $(READY) benchmarks/requirements-torchft.txt
+	$(call extend_venv,$(TORCHFT_VENV))
+	$(TORCHFT_VENV)/bin/python -m pip install --quiet -r benchmarks/requirements-torchft.txt
+	touch $@
+
 # Ray and Flower need their own environments.
 bench-ray: $(RAY_VENV)/.stamp
 	$(RAY_VENV)/bin/python -m benchmarks.faults.ray_nodes $(ARGS)
@@ -135,7 +145,7 @@ fmt: $(READY)
 	$(BIN)/ruff format $(SOURCES)
 
 clean:
-	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) $(FLOWER_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) $(FLOWER_VENV) $(TORCHFT_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A pinned setuptools is installed first, so that the environment can be refreshed offline.

@@ -1,0 +1,109 @@
+"""Run the benchmarks whose figures the README shows, and draw its chart. Needs root.
+
+Coterie uses `auto`, and the other libraries run in the same run. The folder gets one result file
+for each benchmark, and the chart. Repeating the command runs only the benchmarks that are missing.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks import ROOT
+from benchmarks.common.report import Row, make_parser, progress, select
+
+PEERS = "--peers-python"
+BENCHMARKS = {
+    "sync.slow_links": f"--strategy auto --seeds 2 --arms ours ddp powersgd torchft {PEERS}",
+    "training.own_loop": "--repeats 2 --pairs 0",
+    "training.small_models": "",
+    "training.start": "",
+    "training.large_state": "",
+}
+LABELS = {
+    "ours": "Coterie, auto",
+    "torchft": "torchft, DiLoCo",
+    "powersgd": "DDP with PowerSGD",
+    "ddp": "DDP",
+}
+
+
+def result_file(folder: Path, name: str) -> Path:
+    return folder / f"{name.rpartition('.')[2]}.headline.json"
+
+
+def run(name: str, folder: Path, peers_python: str) -> bool:
+    """Run a benchmark, or print its stored result. Return whether that has succeeded."""
+    command, path = [sys.executable, "-m", f"benchmarks.{name}"], result_file(folder, name)
+    if path.exists():
+        return not subprocess.call([*command, "--show", path], cwd=ROOT)
+    options, partial = BENCHMARKS[name].split(), path.with_suffix(".partial")
+    options += [peers_python] if PEERS in options else []
+    partial.unlink(missing_ok=True)
+    began_s = time.monotonic()
+    exit_code = subprocess.call([*command, *options, "--results", partial], cwd=ROOT)
+    progress(f"{name} took {(time.monotonic() - began_s) / 60:.1f} min.")
+    if exit_code == 0:
+        partial.replace(path)
+    return exit_code == 0
+
+
+def best_times_s(outcomes: Sequence[Row]) -> list[float]:
+    """Return the times of an arm's fastest setting, including Coterie's initial measurements."""
+    times_s: dict[str, list[float]] = {}
+    for row in outcomes:
+        if row["seconds"] is not None:
+            times_s.setdefault(row["setting"], []).append(row["seconds"] + row["before_s"])
+    return min(times_s.values(), key=median, default=[])
+
+
+def draw_bar(axes: Any, arm: str, outcomes: Sequence[Row]) -> None:
+    times_s = best_times_s(outcomes)
+    middle_s = median(times_s or [0])
+    is_extrapolated = any(row["step_s"] for row in outcomes)
+    spread_s = [[middle_s - min(times_s, default=0)], [max(times_s, default=0) - middle_s]]
+    color = "tab:blue" if arm == "ours" else "silver"
+    bar = axes.barh(LABELS[arm], middle_s, xerr=spread_s, color=color)
+    notes = [f"{middle_s:.0f} s"] * bool(times_s) + ["extrapolated"] * is_extrapolated
+    if num_failed := len(select(outcomes, seconds=None)):
+        notes.append(f"{num_failed} of {len(outcomes)} failed")
+    axes.bar_label(bar, [", ".join(notes)], padding=4)
+
+
+def draw_chart(measured: Sequence[Row], path: Path) -> None:
+    from matplotlib.figure import Figure
+
+    outcomes = select(measured, kind="outcome")
+    rates = sorted({row["mbit"] for row in outcomes})
+    figure = Figure(figsize=(10, 2.6), layout="constrained")
+    panels = figure.subplots(1, len(rates), sharey=True, squeeze=False)[0]
+    for axes, mbit in zip(panels, rates, strict=True):
+        for arm in reversed(LABELS):
+            draw_bar(axes, arm, select(outcomes, mbit=mbit, arm=arm))
+        axes.set(title=f"Four hosts at {mbit:g} Mbit/s", xlabel="Seconds to the target loss")
+        axes.margins(x=0.6)
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.savefig(path, dpi=140)
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--folder", type=Path, default=ROOT / "build" / "headline")
+    parser.add_argument(PEERS, default=sys.executable, help="a Python with torchft")
+    args = parser.parse_args()
+    (folder := args.folder.absolute()).mkdir(parents=True, exist_ok=True)
+    failed = [name for name in BENCHMARKS if not run(name, folder, args.peers_python)]
+    if (path := result_file(folder, "sync.slow_links")).exists():
+        draw_chart(json.loads(path.read_text())["measured"], folder / "time-to-loss.png")
+    if failed:
+        raise SystemExit(f"{', '.join(failed)} failed. Fix the cause, and repeat the command.")
+
+
+if __name__ == "__main__":
+    main()
