@@ -59,9 +59,11 @@ def spoil(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, until_step:
     monkeypatch.setattr(GroupMember, "__post_init__", begin_spoiled)
 
 
-def play(strategy: str, where: World, until_s: float = 40.0, faults: tuple[Fault, ...] = ()) -> Any:
+def play(
+    strategy: str, where: World, until_s: float = 40.0, faults: tuple[Fault, ...] = (), **given: Any
+) -> Any:
     with torch.random.fork_rng(devices=[]):
-        made = job(strategy, 1e6, batch=BATCH)
+        made = job(strategy, 1e6, batch=BATCH, **given)
         simulation = Simulation(made, LearnerSetup(NET, sgd), where, faults)
         return simulation, simulation.run(until_s)
 
@@ -110,7 +112,7 @@ def test_an_excluded_member_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "dylu(2)"])
 def test_healthy_members_of_any_share_keep_their_weight(strategy: str) -> None:
-    _, outcome = play(strategy, world(0.002, 0.01, 0.05, 0.08), until_s=40.0)
+    _, outcome = play(strategy, world(0.002, 0.01, 0.05, 0.08), agents={"use_all": True})
     shares = of(outcome, "decision")[-1]["chosen"]["shares"].values()
     assert max(shares) >= 5 * min(shares)
     assert of(outcome, "trust") == []

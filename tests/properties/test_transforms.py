@@ -49,7 +49,18 @@ from coterie.sync.parser import parse
 from coterie.sync.privacy import Noise
 from coterie.sync.recipes import TRANSFORMS
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Memory, Only, Prox, Transform
+from coterie.sync.transforms import (
+    Clip,
+    Discount,
+    DyLU,
+    Even,
+    Every,
+    Memory,
+    Only,
+    Prox,
+    Timed,
+    Transform,
+)
 from coterie.types import Layout, StepContext
 
 NUM = 10  # not a multiple of any block below
@@ -109,6 +120,7 @@ STRATEGIES = [
     chain(Every(3), Clip(1.0), MEAN, Noise(0.5), Outer(1.0)),
     chain(Every(6, fragments=3, overlap=1, mix=0.25), Reduce(weighted="score"), Outer(1.0)),
     chain(DyLU(3), Prox(0.1), Even(), Reduce(transport="server", quorum=2), Outer(1.0)),
+    chain(Timed(3), Reduce(), Outer(1.0)),
     chain(Every(3), Pairs(0.25), Outer(1.0)),
     chain(DyLU(3), Push(max_staleness=4), Discount(0.25), DelayedNesterov(0.7)),
     chain(DyLU(3, fragments=3), Merge(quorum=2, grace=0.5), Outer(1.0)),
