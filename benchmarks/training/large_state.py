@@ -6,7 +6,7 @@
     best      The best weights of distilgpt2 from a local agent, while training continues.
 
 A save lasts from the evaluation until its files are on the disk. The necessary bytes of a final
-save are the distinct tensors in its files. Right after each run, plain TCP connections send as many
+save are the distinct blocks in its files. Right after each run, plain TCP connections send as many
 bytes over the same links into files. Best weights are compared with a plain write of their file.
 `pause_s` is the pause of training, and `copy_s` is a plain copy of one agent's files in memory.
 
@@ -42,6 +42,7 @@ TASK = "benchmarks.training.large_state_task"
 COTERIE = [sys.executable, "-m", "coterie.cli"]
 AGENTS, COORDINATOR = ("h0", "h1", "h2"), "main"
 TIMEOUT_S = 300.0
+BLOCK_SIZE = 1 << 12  # values
 SEND = """import socket, sys
 with socket.create_connection((sys.argv[1], int(sys.argv[2]))) as link:
     link.recv(1)
@@ -109,13 +110,14 @@ def train(folder: Path, fields: dict[str, Any], bed: Bed | None = None) -> Itera
 
 
 def necessary_bytes(checkpoint: Path, best: Path) -> int:
-    """Return the size of the distinct tensors. Flat vectors are split into their parameters."""
+    """Return the size of all distinct blocks. Flat vectors are split into their parameters."""
     shapes = json.loads((checkpoint / "meta.json").read_text())["meta"]["layout"]["shapes"]
     stops, sizes_bytes = np.cumsum([math.prod(shape) for shape in shapes]), {}
     for path in (best, *checkpoint.rglob("*.safetensors")):
         for tensor in load_file(path).values():
             for part in np.split(tensor, stops) if tensor.shape == (stops[-1],) else [tensor]:
-                sizes_bytes[hashlib.sha256(part.tobytes()).digest()] = part.nbytes
+                for block in np.split(part.ravel(), range(BLOCK_SIZE, part.size, BLOCK_SIZE)):
+                    sizes_bytes[hashlib.sha256(block.data).digest()] = block.nbytes
     return sum(sizes_bytes.values())
 
 
