@@ -18,6 +18,7 @@ from coterie.coordinator.admission import (
     handle_refused,
 )
 from coterie.coordinator.decisions.measurements import record_report
+from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_scores,
@@ -232,8 +233,12 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     if name in membership.members and membership.members[name].is_outdated:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
+    num_free = progress.ledger.num_free
     progress.commit_reports([report])
+    if report.trained is not None and progress.ledger.num_free > num_free:
+        run.results.partial_checkpoint = None  # It would count the returned samples as trained.
     log_final(run)  # must come first, since the report belongs to the current epoch
+    record_fluctuation(run, name, report)
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
         _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))

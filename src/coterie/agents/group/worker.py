@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from coterie.agents.frozen_weights import weights_to_send
+from coterie.agents.group.evaluation import evaluate
 from coterie.agents.group.fragment_client import (
     exchange_until,
     known_fragments,
@@ -33,6 +34,7 @@ from coterie.agents.group.step import (
     synchronize,
     train_round,
 )
+from coterie.agents.group.timed_rounds import train_timed_block
 from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileCopy
@@ -183,22 +185,18 @@ class Worker(GroupMember):
     def _evaluate(self, order: Evaluate) -> effects.EffectGenerator[None]:
         """Evaluate the global parameters on the held-out data, even if the local ones differ."""
         yield from pull_latest_params(self)
-
-        def evaluate() -> dict[str, float]:
-            if (global_params_N := self.constrained_params()) is None:
-                return self.learner.score()
-            local_params_N = self.learner.vector()
-            self.learner.load_vector(global_params_N)
-            metrics = self.learner.score()
-            self.learner.load_vector(local_params_N)
-            return metrics
-
         began_s = yield effects.Now()
-        metrics = yield effects.ComputeMetrics(evaluate, (self.learner.task.num_train // 4,))
+        try:
+            if (evaluation := (yield from evaluate(self, order))) is None:
+                return
+        except Aborted:
+            yield from wait_for_membership(self)
+            return
+        metrics, batches = evaluation
         seconds = (yield effects.Now()) - began_s
         score = _score_if_best(metrics, order.wanted)
         scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
-        yield effects.SendMessage(Scores(round=self.committed_round, **scores))
+        yield effects.SendMessage(Scores(round=self.committed_round, batches=batches, **scores))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
@@ -234,6 +232,9 @@ class Worker(GroupMember):
     def _run_block(self, block: Block) -> effects.EffectGenerator[None]:
         if self.strategy is not None and repr(self.strategy) != block.strategy:
             yield from finish_sync(self)
+        if block.first_step is not None:
+            yield from self._run_timed_block(block)
+            return
         rounds = block.rounds
         last_round = block.first_round + len(rounds) - 1
         if block.digest:
@@ -253,6 +254,15 @@ class Worker(GroupMember):
                 yield from self._run_round(round_number, block, leases)
         if block.tells in (0, last_round):
             yield from self.send_report()
+
+    def _run_timed_block(self, block: Block) -> effects.EffectGenerator[None]:
+        if block.term < self.membership.version or self.name not in self.membership.members:
+            return
+        yield from self.send_report()  # Each timed round needs a report of its own.
+        self.adopt_strategy(block.strategy)
+        self.trust = block.trust
+        yield from self._enter_epoch(block)
+        yield from train_timed_block(self, block)
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
@@ -313,6 +323,8 @@ class Worker(GroupMember):
         began_s = yield effects.Now()
         yield from self.send_best_weights()
         yield from finish_sync(self)
+        if self.has_timed_rounds and order.group_version < self.membership.version:
+            return  # The requested round may have been discarded.
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
