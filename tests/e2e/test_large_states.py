@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load, load_file
 
+from coterie.config.job import Script
 from coterie.runs import checkpoint
 from coterie.runs.staged_files import STAGING_FOLDER
 from tests.conftest import JOB
@@ -62,7 +63,8 @@ def test_a_checkpoint_of_a_local_and_a_remote_agent_is_backed_up_and_resumed(des
 
 def test_remote_scripts_upload_the_best_weights_that_they_report_last(desk):
     (desk.folder / "loop.py").write_text(SCRIPT)
-    fields = {"script": {"path": "loop.py"}, "strategy": "all-reduce"}
+    script = Script.from_path(desk.folder / "loop.py", []).model_dump(mode="json")
+    fields = {"script": script, "strategy": "all-reduce"}
     fields |= dict.fromkeys(("task", "optimizer", "until", "batch"))
     agents = {"local": 0, "remote": 2, "use_all": True}
     saved = train_with_guests(desk, ["ann", "bob"], agents=agents, **fields)

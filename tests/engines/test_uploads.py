@@ -164,6 +164,9 @@ def test_staged_files_do_not_pile_up(copied, tmp_path):
     run = Uploading(local="bc", folder=tmp_path, num_epochs=2, checkpoint_every_s=0.1)
     run.finish(copied)
     assert len(run.outcome.checkpoints) > 2
+    saved = run.outcome.checkpoints[-1].files["state/a.safetensors"]
+    assert saved.draft.finish().path.read_bytes() == copied["state/a.safetensors"]
+    del saved
     run.outcome.checkpoints.clear()
     assert len(list(tmp_path.iterdir())) <= 1
 

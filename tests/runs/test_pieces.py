@@ -6,12 +6,14 @@ import os
 import random
 import tempfile
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
 
 from coterie.runs import checkpoint
-from coterie.runs.pieces import JoinedPieces, PieceSpool, piece_spans
+from coterie.runs.draft_file import DraftFile, UploadedFile
+from coterie.runs.pieces import JoinedPieces, Piece, PieceSpool, piece_spans
 from coterie.runs.staged_files import adopt, stage
 
 CONTENT = random.Random(0).randbytes(3_000_000)
@@ -65,6 +67,18 @@ def test_a_staged_file_is_linked_into_one_checkpoint(tmp_path, monkeypatch, has_
     files.clear()
     assert not path.exists()
     assert checkpoint.load(first).files == checkpoint.load(second).files == {"a": CONTENT}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_draft_is_used_only_if_all_its_pieces_were_written(tmp_path, fails):
+    first, second = Piece(2, lambda: b"ab"), Piece(1, lambda: b"c")
+    with ThreadPoolExecutor(1) as thread:
+        draft = DraftFile(tmp_path, [("x", 2), ("y", 1), ("x", 2)], thread)
+        draft.add(("y", 1), Piece(1, Mock(side_effect=OSError)) if fails else second)
+        draft.add(("x", 2), first)
+        saved = checkpoint.save(tmp_path, 1, {"a": UploadedFile([first, second, first], draft)}, {})
+    assert checkpoint.load(saved).files == {"a": b"abcab"}
+    assert (saved / "a").stat().st_nlink == (1 if fails else 2)
 
 
 def test_only_a_token_names_a_staged_file(tmp_path):

@@ -26,6 +26,7 @@ from typing import Any, cast
 
 from coterie.errors import CheckpointError
 from coterie.machine.atomic_file import replace_file, sync_folder
+from coterie.runs.draft_file import UploadedFile
 from coterie.runs.file_data import FileData, blocks_of
 from coterie.runs.manifest import (
     JSON,
@@ -38,7 +39,6 @@ from coterie.runs.manifest import (
     verified_files,
     verify_files,
 )
-from coterie.runs.pieces import JoinedPieces
 from coterie.runs.staged_files import StagedFile, write_blocks
 from coterie.types import Layout
 
@@ -315,7 +315,7 @@ def _write(
         path.parent.mkdir(parents=True, exist_ok=True)
     with ThreadPoolExecutor(NUM_WRITERS) as threads:
         # Other kinds of data may be read only one at a time.
-        is_parallel = any(isinstance(data, StagedFile | JoinedPieces) for data in files.values())
+        is_parallel = any(isinstance(data, StagedFile | UploadedFile) for data in files.values())
         entries = (threads.map if is_parallel else map)(_write_hashed, paths, files.values())
         manifest = dict(zip(files, entries, strict=True))
     write_synced(partial / META_FILE, encode_meta(step, manifest, meta))
@@ -367,9 +367,10 @@ def write_synced(path: Path, data: FileData) -> None:
 
 def _link(data: FileData, path: Path) -> bool:
     """Link a staged file unless another checkpoint has it, since damage would then affect both."""
+    staged = data.draft.finish() if isinstance(data, UploadedFile) and data.draft else data
     with suppress(OSError):  # Some file systems have no hard links.
-        if isinstance(data, StagedFile) and data.path.stat().st_nlink == 1:
-            os.link(data.path, path)
+        if isinstance(staged, StagedFile) and staged.path.stat().st_nlink == 1:
+            os.link(staged.path, path)
             return True
     return False
 

@@ -53,7 +53,7 @@ def handle_offer(run: Run, name: str, offer: FileOffer) -> None:
                 if is_wanted:
                     _give_up(run, upload)
                 return
-        uploads.add(upload)
+        uploads.add(upload, run.staging_folder if is_wanted else None)
         if is_wanted or offer.file == SPARE_FILE:
             _close_superseded(run, upload)
         advance_uploads(run)

@@ -7,15 +7,19 @@ more than slow ones, and the pieces of a lost agent go to the others.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from weakref import WeakValueDictionary
 
+from coterie.runs.draft_file import DraftFile, UploadedFile
 from coterie.runs.file_data import FileData
 from coterie.runs.manifest import digest
-from coterie.runs.pieces import JoinedPieces, Piece, PieceSpool
+from coterie.runs.pieces import PIECE_BYTES, Piece, PieceSpool
 from coterie.runs.staged_files import StagedFile
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
@@ -24,6 +28,7 @@ from coterie.transport.control.messages import StateChunk
 
 MAX_OPEN_REQUESTS = 4  # per agent, so that its link stays busy during a round trip
 MAX_PARTIAL_OFFERS = 8  # per agent
+FAST_BYTES_PER_S = 5e6  # On such a link, large chunks save CPU time and hardly delay reports.
 REPEAT_AFTER_S = 30.0  # A broken connection may have lost a request or its response.
 
 
@@ -38,11 +43,20 @@ class Upload:
     pieces: dict[PieceId, Piece] = field(default_factory=dict)
     missing: set[PieceId] = field(default_factory=set)
     is_held: bool = True  # whether the agent can still upload it
+    draft: DraftFile | None = None
+
+    def take(self, piece_id: PieceId, piece: Piece) -> None:
+        """Add a piece if the file lacks it."""
+        if piece_id in self.missing:
+            self.missing.remove(piece_id)
+            self.pieces[piece_id] = piece
+            if self.draft is not None:
+                self.draft.add(piece_id, piece)
 
     @property
     def data(self) -> FileData:
         """The content, once no piece is missing."""
-        return self.staged or JoinedPieces([self.pieces[each] for each in self.ids])
+        return self.staged or UploadedFile([self.pieces[each] for each in self.ids], self.draft)
 
 
 @dataclass
@@ -63,6 +77,11 @@ class _Uploader:
     requests: dict[str, _Request] = field(default_factory=dict)  # by the name of the response
     queue: deque[tuple[Upload, int]] = field(default_factory=deque)
     heard_s: float = 0.0
+    recent_bytes: float = 0.0  # received in about the last second
+
+    def record(self, num_bytes: int, now_s: float) -> None:
+        decay = math.exp(min(0.0, self.heard_s - now_s))
+        self.recent_bytes, self.heard_s = decay * self.recent_bytes + num_bytes, now_s
 
 
 class Uploads:
@@ -72,6 +91,7 @@ class Uploads:
         self.open: list[Upload] = []
         self._agents: defaultdict[str, _Uploader] = defaultdict(_Uploader)
         self._spool = PieceSpool()
+        self._draft_writer = ThreadPoolExecutor(1, "drafts")
         self._pieces: WeakValueDictionary[PieceId, Piece] = WeakValueDictionary()
         self._kept: dict[str, list[Piece]] = {}  # of closed offers, by file
         self._unrequested: set[PieceId] | None = None  # None if the queues are outdated
@@ -95,7 +115,7 @@ class Uploads:
             del partial_offers[next(iter(partial_offers))]
         return None
 
-    def add(self, upload: Upload) -> None:
+    def add(self, upload: Upload, staging_folder: Path | None) -> None:
         """Open an offer. The pieces of a staged file also complete other agents' files."""
         self.open.append(upload)
         self._unrequested = None
@@ -106,8 +126,12 @@ class Uploads:
                 upload.pieces[each] = Piece(len(span), partial(upload.staged.read, span))
                 self._store(each, upload.pieces[each])
         elif upload.offer.file != SPARE_FILE:
-            upload.pieces = {each: p for each in upload.ids if (p := self._pieces.get(each))}
-            upload.missing = set(upload.ids) - upload.pieces.keys()
+            upload.missing = set(upload.ids)
+            if staging_folder is not None:
+                upload.draft = DraftFile(staging_folder, upload.ids, self._draft_writer)
+            for each in upload.ids:
+                if piece := self._pieces.get(each):
+                    upload.take(each, piece)
 
     def close(self, upload: Upload) -> None:
         """Close an offer. Its pieces are kept, because the next files may contain them again."""
@@ -144,8 +168,10 @@ class Uploads:
         unrequested = self._plan() if self._unrequested is None else self._unrequested
         uploader = self._agents[agent]
         if not uploader.requests or now_s > uploader.heard_s + REPEAT_AFTER_S:
-            uploader.heard_s = now_s
+            uploader.record(0, now_s)
             yield from (request.message for request in uploader.requests.values())
+        if uploader.recent_bytes > FAST_BYTES_PER_S:
+            chunk_bytes = max(chunk_bytes, PIECE_BYTES)
         while (queue := uploader.queue) and len(uploader.requests) < MAX_OPEN_REQUESTS:
             upload, indices, num_bytes = queue[0][0], [], 0
             while queue and queue[0][0] is upload and num_bytes < request_bytes:
@@ -166,7 +192,7 @@ class Uploads:
             BadMessage: If a piece differs from its digest.
         """
         uploader = self._agents[agent]
-        uploader.heard_s = now_s
+        uploader.record(len(chunk.blob), now_s)
         if (request := uploader.requests.get(chunk.file)) is None:
             return False
         request.response.add(chunk)
@@ -189,9 +215,7 @@ class Uploads:
     def _store(self, piece_id: PieceId, piece: Piece) -> None:
         self._pieces[piece_id] = piece
         for upload in self.open:
-            if piece_id in upload.missing:
-                upload.missing.remove(piece_id)
-                upload.pieces[piece_id] = piece
+            upload.take(piece_id, piece)
 
     def _requested(self) -> set[PieceId]:
         requests = (each for agent in self._agents.values() for each in agent.requests.values())
