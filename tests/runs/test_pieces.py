@@ -14,7 +14,13 @@ import pytest
 from coterie.runs import checkpoint
 from coterie.runs.draft_file import DraftFile, UploadedFile
 from coterie.runs.pieces import JoinedPieces, Piece, PieceSpool, piece_spans
-from coterie.runs.staged_files import adopt, stage
+from coterie.runs.staged_files import (
+    STAGING_FOLDER,
+    adopt,
+    cleared_staging_folder,
+    is_staging,
+    stage,
+)
 
 CONTENT = random.Random(0).randbytes(3_000_000)
 TOKEN = "a" * 32
@@ -79,6 +85,14 @@ def test_a_draft_is_used_only_if_all_its_pieces_were_written(tmp_path, fails):
         saved = checkpoint.save(tmp_path, 1, {"a": UploadedFile([first, second, first], draft)}, {})
     assert checkpoint.load(saved).files == {"a": b"abcab"}
     assert (saved / "a").stat().st_nlink == (1 if fails else 2)
+
+
+@pytest.mark.parametrize("is_in_use", [False, True])
+def test_only_the_files_of_surviving_agents_are_kept(tmp_path, is_in_use):
+    stage(tmp_path / STAGING_FOLDER, TOKEN, [b"state"])
+    with cleared_staging_folder(tmp_path, is_in_use):
+        assert is_staging(tmp_path, within_s=3600) == is_in_use
+    assert not list(tmp_path.iterdir())
 
 
 def test_only_a_token_names_a_staged_file(tmp_path):

@@ -88,6 +88,7 @@ class Coordinator(BaseCoordinator[Run]):
             self.handle_loss(name, message.reason or "it left", now_s)
         elif isinstance(message, messages.Goodbye):
             membership.members.pop(name, None)
+            run.results.uploads.remove_agent(name)
             membership.suspects.pop(name, None)
         elif isinstance(message, messages.LeaveRequest):
             self._handle_leave_request(name)

@@ -55,7 +55,12 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.staged_files import STAGING_FOLDER, clear_staging_folder, cleared_staging_folder
+from coterie.runs.staged_files import (
+    STAGING_FOLDER,
+    clear_staging_folder,
+    cleared_staging_folder,
+    is_staging,
+)
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
@@ -113,7 +118,8 @@ class CoordinatorProcess:
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
-        with cleared_staging_folder(self._run_folder), self._recorder, closing(self):
+        staging = cleared_staging_folder(self._run_folder, is_in_use=bool(self._past_events))
+        with staging, self._recorder, closing(self):
             with wake_on_signals(self._on_signal) as wakeup_socket:
                 if self._past_events:
                     self._take_over()
@@ -188,7 +194,8 @@ class CoordinatorProcess:
 
     def _last_saving_s(self) -> float:
         """Return when a checkpoint was last being received or written."""
-        return time.monotonic() if self._recorder.is_saving else self._last_chunk_s
+        is_saving = self._recorder.is_saving or is_staging(self._run_folder, SAVE_TIMEOUT_S)
+        return time.monotonic() if is_saving else self._last_chunk_s
 
     def _handle_requests(self) -> None:
         """Pass on a request to save or to stop, which takes effect at the end of the round."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import time
 import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -78,15 +79,27 @@ def adopt(folder: Path, token: str) -> StagedFile | None:
     return file
 
 
+def is_staging(run_folder: Path, within_s: float) -> bool:
+    """Return whether an agent has recently written to a staged file."""
+    with suppress(OSError):
+        paths = (run_folder / STAGING_FOLDER).iterdir()
+        return any(abs(time.time() - path.stat().st_mtime) < within_s for path in paths)
+    return False
+
+
 def clear_staging_folder(run_folder: Path) -> None:
     """Remove all staged files of a run."""
     shutil.rmtree(run_folder / STAGING_FOLDER, ignore_errors=True)
 
 
 @contextmanager
-def cleared_staging_folder(run_folder: Path) -> Iterator[None]:
-    """Remove the files that killed processes have staged, before and after a block."""
-    clear_staging_folder(run_folder)
+def cleared_staging_folder(run_folder: Path, is_in_use: bool) -> Iterator[None]:
+    """Remove the files that killed processes have staged, after a block and before it.
+
+    The folder `is_in_use` at first if the agents have survived an earlier coordinator.
+    """
+    if not is_in_use:
+        clear_staging_folder(run_folder)
     try:
         yield
     finally:
