@@ -209,8 +209,7 @@ def _run_job(
             )
             return _print_reason(run_script(context)), False
         if isinstance(job.task, SeparateSpec):
-            reason = run_separate_agent(job, hello, transports, execute)
-            return _checked_end(client, reason), False
+            return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender)
     except (AgentFailed, AgentRefused):
         raise
