@@ -12,11 +12,10 @@ Names that start with a dot are temporary. Files are handled as bytes, so torch 
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -42,7 +41,7 @@ from coterie.runs.manifest import (
 from coterie.runs.staged_files import StagedFile, write_blocks
 from coterie.types import Layout
 
-NUM_WRITERS = 4  # One file is hashed while another one waits for the disk.
+NUM_WRITERS = 8  # Files are hashed while their writes wait for the disk.
 
 _STEP_FOLDER = re.compile(r"step-(\d+)")
 _REPLACED_FOLDER = re.compile(r"\.step-(\d+)\.replaced")
@@ -314,10 +313,15 @@ def _write(
     for path in paths:
         path.parent.mkdir(parents=True, exist_ok=True)
     with ThreadPoolExecutor(NUM_WRITERS) as threads:
-        # Other kinds of data may be read only one at a time.
+        # Other kinds of data may be read by only one thread at a time.
         is_parallel = any(isinstance(data, StagedFile | UploadedFile) for data in files.values())
-        entries = (threads.map if is_parallel else map)(_write_hashed, paths, files.values())
-        manifest = dict(zip(files, entries, strict=True))
+        apply = threads.map if is_parallel else map
+        digests = apply(digest, files.values())
+        list(apply(write_synced, paths, files.values()))
+        manifest = {
+            name: FileEntry(bytes=len(data), sha256=sha256)
+            for (name, data), sha256 in zip(files.items(), digests, strict=True)
+        }
     write_synced(partial / META_FILE, encode_meta(step, manifest, meta))
     for inner in {parent for name in (*files, META_FILE) for parent in PurePosixPath(name).parents}:
         sync_folder(partial / inner)
@@ -341,28 +345,12 @@ def _commit(run: Path, step: int) -> None:
         raise
 
 
-def _write_hashed(path: Path, data: FileData) -> FileEntry:
-    sha256 = hashlib.sha256()
-
-    def blocks() -> Iterator[bytes | memoryview]:
-        for block in blocks_of(data):
-            sha256.update(block)
-            yield block
-
-    if _link(data, path):
-        found = digest(data)
-    else:
-        write_blocks(path, blocks())
-        found = sha256.hexdigest()
-    _sync(path)
-    return FileEntry(bytes=len(data), sha256=found)
-
-
 def write_synced(path: Path, data: FileData) -> None:
     """Write a file, or link a staged one, and wait until it is on the disk."""
     if not _link(data, path):
         write_blocks(path, blocks_of(data))
-    _sync(path)
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())
 
 
 def _link(data: FileData, path: Path) -> bool:
@@ -373,11 +361,6 @@ def _link(data: FileData, path: Path) -> bool:
             os.link(staged.path, path)
             return True
     return False
-
-
-def _sync(path: Path) -> None:
-    with path.open("r+b") as file:
-        os.fsync(file.fileno())
 
 
 def _clean_up(folder: Path) -> OSError | None:
