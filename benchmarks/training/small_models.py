@@ -44,7 +44,7 @@ from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 
 CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
-BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 5, 2, 256
+BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 1, 256
 NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
 NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
 ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.tasks.supervised import Supervised
 from tests.engines.simulation.test_simulation import INPUTS, TARGETS, job, setup, world
@@ -62,3 +63,16 @@ def test_an_evaluation_is_repeated_if_an_agent_is_lost(killed, survivor):
     last = evaluations()[-1]
     fault = Fault(killed, last["time_s"] - last["seconds"] / 2)
     assert evaluations(faults=[fault])[-1]["member"] == survivor
+
+
+def test_a_joined_agent_has_no_part_in_the_metrics_while_an_own_agent_trains(monkeypatch):
+    monkeypatch.setattr(Run, "is_remote", lambda run, name: name == "a")
+    score_batches, models = Supervised.score_batches, set()
+
+    def record(task, model, *bounds):
+        models.add(model)
+        return score_batches(task, model, *bounds)
+
+    monkeypatch.setattr(Supervised, "score_batches", record)
+    assert {event["member"] for event in evaluations()} == {"b"}
+    assert len(models) == 1
