@@ -26,7 +26,9 @@ _running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None
 def can_fork() -> bool:
     """Return whether agents may be forked. The system libraries of macOS do not allow it."""
     is_off = os.environ.get(FORK_VARIABLE, "").lower() in ("off", "0", "false", "no")
-    return sys.platform == "linux" and not is_off
+    # The server's socket must not take the number of a closed standard stream.
+    has_streams = None not in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
+    return sys.platform == "linux" and has_streams and not is_off
 
 
 @contextmanager
@@ -48,6 +50,7 @@ def fork_server_for(job: Job) -> AbstractContextManager[ForkServer | None]:
     """Run a fork server if the job is known to have agent processes on this machine."""
     is_single = job.agents.local in (1, "auto") and not job.agents.remote and job.script is None
     if job.engine.kind != "local" or job.agents.local == 0 or is_single:
+        stop_fork_server()
         return nullcontext()
     return fork_server(*workload_of(job))
 
