@@ -83,9 +83,9 @@ def time_replacement(cache: str) -> float:
         killed_s = time.time()
         os.kill(pid, signal.SIGKILL)
         pid = wait_for("pid", kind="agent", member="agent-1")["pid"]
-        measured_s = wait_for(kind="measured", member="agent-1")["time_s"]
+        planned_s = wait_for(kind="decision", cause="agent-1 joined")["time_s"]
         wait_for(kind="work", member="agent-1")
-        return first_batch_s(folder, measured_s, pid) - killed_s
+        return first_batch_s(folder, planned_s, pid) - killed_s
 
 
 def measure(cache: str) -> Iterator[Row]:

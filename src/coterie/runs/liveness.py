@@ -39,3 +39,8 @@ def silence_s() -> float | None:
         return max(0.0, time.time() - os.path.getmtime(name))
     except FileNotFoundError:
         return None
+
+
+def file_age_s(path: Path) -> float:
+    """Return the seconds since a file was last written."""
+    return time.time() - path.stat().st_mtime

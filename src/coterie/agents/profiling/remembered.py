@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +17,7 @@ import torch
 
 import coterie
 from coterie.machine.atomic_file import atomic_write
+from coterie.runs.liveness import file_age_s
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.message_base import (
     Count,
@@ -99,7 +99,7 @@ def remember(path: Path, times: StepTimes) -> None:
 
 
 def _is_old(path: Path) -> bool:
-    return abs(time.time() - path.stat().st_mtime) > MAX_AGE_S
+    return abs(file_age_s(path)) > MAX_AGE_S
 
 
 def _digest(text: str) -> str:
