@@ -12,11 +12,10 @@ Names that start with a dot are temporary. Files are handled as bytes, so torch 
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from typing import Any, cast
 
 from coterie.errors import CheckpointError
 from coterie.machine.atomic_file import replace_file, sync_folder
+from coterie.runs.draft_file import UploadedFile
 from coterie.runs.file_data import FileData, blocks_of
 from coterie.runs.manifest import (
     JSON,
@@ -38,11 +38,10 @@ from coterie.runs.manifest import (
     verified_files,
     verify_files,
 )
-from coterie.runs.pieces import JoinedPieces
 from coterie.runs.staged_files import StagedFile, write_blocks
 from coterie.types import Layout
 
-NUM_WRITERS = 4  # One file is hashed while another one waits for the disk.
+NUM_WRITERS = 8  # Files are hashed while their writes wait for the disk.
 
 _STEP_FOLDER = re.compile(r"step-(\d+)")
 _REPLACED_FOLDER = re.compile(r"\.step-(\d+)\.replaced")
@@ -314,10 +313,15 @@ def _write(
     for path in paths:
         path.parent.mkdir(parents=True, exist_ok=True)
     with ThreadPoolExecutor(NUM_WRITERS) as threads:
-        # Other kinds of data may be read only one at a time.
-        is_parallel = any(isinstance(data, StagedFile | JoinedPieces) for data in files.values())
-        entries = (threads.map if is_parallel else map)(_write_hashed, paths, files.values())
-        manifest = dict(zip(files, entries, strict=True))
+        # Other kinds of data may be read by only one thread at a time.
+        is_parallel = any(isinstance(data, StagedFile | UploadedFile) for data in files.values())
+        apply = threads.map if is_parallel else map
+        digests = apply(digest, files.values())
+        list(apply(write_synced, paths, files.values()))
+        manifest = {
+            name: FileEntry(bytes=len(data), sha256=sha256)
+            for (name, data), sha256 in zip(files.items(), digests, strict=True)
+        }
     write_synced(partial / META_FILE, encode_meta(step, manifest, meta))
     for inner in {parent for name in (*files, META_FILE) for parent in PurePosixPath(name).parents}:
         sync_folder(partial / inner)
@@ -341,42 +345,22 @@ def _commit(run: Path, step: int) -> None:
         raise
 
 
-def _write_hashed(path: Path, data: FileData) -> FileEntry:
-    sha256 = hashlib.sha256()
-
-    def blocks() -> Iterator[bytes | memoryview]:
-        for block in blocks_of(data):
-            sha256.update(block)
-            yield block
-
-    if _link(data, path):
-        found = digest(data)
-    else:
-        write_blocks(path, blocks())
-        found = sha256.hexdigest()
-    _sync(path)
-    return FileEntry(bytes=len(data), sha256=found)
-
-
 def write_synced(path: Path, data: FileData) -> None:
     """Write a file, or link a staged one, and wait until it is on the disk."""
     if not _link(data, path):
         write_blocks(path, blocks_of(data))
-    _sync(path)
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())
 
 
 def _link(data: FileData, path: Path) -> bool:
     """Link a staged file unless another checkpoint has it, since damage would then affect both."""
+    staged = data.draft.finish() if isinstance(data, UploadedFile) and data.draft else data
     with suppress(OSError):  # Some file systems have no hard links.
-        if isinstance(data, StagedFile) and data.path.stat().st_nlink == 1:
-            os.link(data.path, path)
+        if isinstance(staged, StagedFile) and staged.path.stat().st_nlink == 1:
+            os.link(staged.path, path)
             return True
     return False
-
-
-def _sync(path: Path) -> None:
-    with path.open("r+b") as file:
-        os.fsync(file.fileno())
 
 
 def _clean_up(folder: Path) -> OSError | None:
