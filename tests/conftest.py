@@ -25,6 +25,7 @@ from coterie.runs.event_log import follow, read
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
+os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
 # Only the hosts of tests/support/private_network.py may send discovery packets. All other child
 # processes inherit the variable, and this process cannot even import the library.
 os.environ["COTERIE_DISCOVERY"] = "off"
@@ -184,6 +185,12 @@ class Desk:
         """The newest process of an agent."""
         told = [e for e in self.events(run) if e["kind"] == "agent" and e["member"] == name]
         return psutil.Process([e["pid"] for e in told if "pid" in e][-1])
+
+    def coordinator(self) -> psutil.Process:
+        """Return the process of the coordinator."""
+        return next(
+            p for p in self.processes() if "coterie.launch.coordinator_process" in p.cmdline()
+        )
 
     def processes(self) -> list[psutil.Process]:
         """Those alive whose command line mentions this desk."""

@@ -110,6 +110,7 @@ def job(**given: Any) -> Job:
     ("sentence", "found"),
     [
         ("asynchronous(8)", refusal("place/asynchronous")),
+        ("chain(Timed(8), Reduce(), Outer(1.0))", refusal("timed/place")),
         (
             'chain(Every(2), Only("trunk.*"), Clip(1.0), Noise(1.0), Reduce(weighted=False), '
             "Outer(1.0))",

@@ -39,7 +39,7 @@ class Run:
         job = desk.job(**JOB, strategy=strategy)
         self.process = desk.start("train", job, "--json", "--runs", desk.runs)
         self.await_event(0, kind="committed")
-        self.coordinator_pid = desk.agent("agent-0").ppid()
+        self.coordinator_pid = desk.coordinator().pid
 
     @property
     def last(self) -> int:
@@ -129,7 +129,7 @@ def test_an_asynchronous_run_survives_the_loss_of_members_server_and_coordinator
         server_pid = [e["pid"] for e in desk.events() if e["kind"] == "server" and "pid" in e][-1]
         before = run.last
         if with_coordinator:
-            desk.agent("agent-0").parent().kill()
+            desk.coordinator().kill()
         psutil.Process(server_pid).send_signal(
             signal.SIGKILL if with_coordinator else signal.SIGSTOP
         )
@@ -138,3 +138,14 @@ def test_an_asynchronous_run_survives_the_loss_of_members_server_and_coordinator
         assert not is_alive(server_pid)  # it can never wake up
     assert [desk.agent(name).pid for name in NAMES] == pids
     run.end()
+
+
+def test_timed_rounds_survive_the_loss_of_an_agent_and_of_the_coordinator(desk: Any) -> None:
+    run = Run(desk, "chain(Timed(4), Reduce(), Outer(1.0))")
+    run.kill(1)
+    before = run.last
+    psutil.Process(run.coordinator_pid).kill()
+    returned = run.await_event(before, kind="agent", state="returned")
+    run.await_event(returned + 20, kind="epoch")
+    run.end()
+    assert desk.finish(desk.start("audit", desk.runs / "small")).code == 0

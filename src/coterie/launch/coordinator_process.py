@@ -6,6 +6,7 @@ command. Loads no torch.
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import random
@@ -31,6 +32,7 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
+from coterie.engines.processes.fork_client import ForkServer
 from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
@@ -53,9 +55,16 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.staged_files import (
+    STAGING_FOLDER,
+    clear_staging_folder,
+    cleared_staging_folder,
+    is_staging,
+)
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.fetch.broker import FetchBroker
 
@@ -74,6 +83,7 @@ class CoordinatorProcess:
         resume: LoadedCheckpoint | None,
         past_events: Iterable[Event] = (),
         after_model_loss: bool = False,
+        fork_server: ForkServer | None = None,
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
         self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
@@ -84,15 +94,18 @@ class CoordinatorProcess:
         endpoint = self._control_server.endpoint
         self._recorder = RunRecorder(run_folder, self.job)
         self._agents = create_agents(
-            self.job, run_folder, endpoint, launcher_pid, self._recorder.log
+            self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         resume_state = ResumeState(resume.files, resume.meta) if resume else None
         self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
         self.coordinator.run.is_auto_resumed = after_model_loss
         self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
+        self.coordinator.run.staging_folder = run_folder.absolute() / STAGING_FOLDER
         self.coordinator.run.source_files = _read_code(self.job)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
-        self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
+        self._parameter_server = ServerProcess(
+            run_folder, endpoint, launcher_pid, fork_server=fork_server
+        )
         self._data_source = DataSourceProcess(run_folder)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
@@ -105,7 +118,8 @@ class CoordinatorProcess:
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
-        with self._recorder, closing(self):
+        staging = cleared_staging_folder(self._run_folder, is_in_use=bool(self._past_events))
+        with staging, self._recorder, closing(self):
             with wake_on_signals(self._on_signal) as wakeup_socket:
                 if self._past_events:
                     self._take_over()
@@ -170,6 +184,7 @@ class CoordinatorProcess:
             return
         self.close()  # stop at once, without saving the state
         self._recorder.close()
+        clear_staging_folder(self._run_folder)
         os._exit(EXIT_INTERRUPTED)
 
     def watch_launcher(self, launcher_pid: int) -> None:
@@ -179,7 +194,8 @@ class CoordinatorProcess:
 
     def _last_saving_s(self) -> float:
         """Return when a checkpoint was last being received or written."""
-        return time.monotonic() if self._recorder.is_saving else self._last_chunk_s
+        is_saving = self._recorder.is_saving or is_staging(self._run_folder, SAVE_TIMEOUT_S)
+        return time.monotonic() if is_saving else self._last_chunk_s
 
     def _handle_requests(self) -> None:
         """Pass on a request to save or to stop, which takes effect at the end of the round."""
@@ -202,7 +218,7 @@ class CoordinatorProcess:
 
     def _receive_messages(self) -> None:
         for name, message in self._connections.receive():
-            if isinstance(message, StateChunk):
+            if isinstance(message, StateChunk | FileOffer):
                 self._last_chunk_s = time.monotonic()
             if isinstance(message, BadMessage):
                 self.coordinator.reject(name, str(message), time.monotonic())
@@ -213,7 +229,7 @@ class CoordinatorProcess:
     def _handle_exits(self) -> None:
         self._maintain_server()
         drill = self.job.drill
-        restart_after_s = drill.restart_after_s if drill else 1.0
+        restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
         for name, reason, num_starts, log in self._agents.reap(time.monotonic(), restart_after_s):
             if not self.coordinator.run.has_begun and num_starts > 1:
                 self.coordinator.run.fail(
@@ -366,12 +382,17 @@ def create_coordinator(
 
 
 def create_agents(
-    job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log: events.Log
+    job: Job,
+    run_folder: Path,
+    endpoint: str,
+    launcher_pid: int,
+    log: events.Log,
+    fork_server: ForkServer | None = None,
 ) -> AgentSupervisor:
     """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
         return RayAgents(run_folder, endpoint, log)
-    return LocalAgents(job, run_folder, endpoint, launcher_pid)
+    return LocalAgents(job, run_folder, endpoint, launcher_pid, fork_server=fork_server)
 
 
 def name_script_logs(job: Job, run_folder: Path) -> str:
@@ -399,7 +420,13 @@ def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: 
     return event
 
 
-def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
+def main(
+    run_folder: str,
+    launcher_pid: str,
+    resume: str = "",
+    restart_mode: str = "",
+    fork_server: str = "",
+) -> int:
     """Run the coordinator of a run, and return its exit code.
 
     `restart_mode` is "take over" after another coordinator has died. It is "restart" after all
@@ -418,6 +445,7 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
             start_checkpoint,
             past_events,
             after_model_loss=restart_mode == "restart",
+            fork_server=ForkServer.from_argument(fork_server) if fork_server else None,
         )
         process.skipped_warning = skipped_warning
         process.watch_launcher(int(launcher_pid))
@@ -430,4 +458,5 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    gc.freeze()  # Collecting the imported modules would delay the exit.
     sys.exit(main(*sys.argv[1:]))

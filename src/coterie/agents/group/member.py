@@ -29,8 +29,10 @@ from coterie.agents.group.round_state import (
     choose_path,
     shares_of,
 )
+from coterie.agents.group.timed_state import RoundClock
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
+from coterie.agents.runtime.file_sender import FileSender
 from coterie.errors import TrainingError
 from coterie.leases import Lease
 from coterie.sync import fragments
@@ -103,6 +105,7 @@ class GroupMember:
     memory: tuple[Any, ...] = ()
     global_params_N: Tensor | None = None  # None if gradients are exchanged
     pending: PendingSync | None = None
+    clock: RoundClock = field(default_factory=RoundClock)
     last_result: RoundResult = NO_RESULT
     cohort: tuple[str, ...] = ()  # the agents that take part in the current round
     last_valid_round: int = 0  # the last round of an earlier membership that is still valid
@@ -110,7 +113,7 @@ class GroupMember:
     num_skipped_rounds: int = 0  # in a row, without a finite contribution
     connected_version: int = 0  # the membership in which GPUs were connected last
     committed_at_s: float | None = None
-    best_sender: BestSender = field(default_factory=BestSender)
+    file_sender: FileSender = field(default_factory=FileSender)
     aborted_at_s: float | None = None
     backlog: deque[Any] = field(default_factory=deque)  # orders for later
     pending_report: PendingReport = field(default_factory=PendingReport)
@@ -135,6 +138,7 @@ class GroupMember:
         self.sample_order = self.learner.sample_order
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.receives_samples = is_remote(task)
+        self.best_sender = BestSender(self.file_sender)
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other agent's
@@ -189,6 +193,11 @@ class GroupMember:
         """
         has_common_steps = self.strategy is not None and self.strategy.has_common_steps
         return has_common_steps and self.learner.setup.user_loop is not None
+
+    @property
+    def has_timed_rounds(self) -> bool:
+        """Whether rounds end by the clock. A new group discards those that are not committed."""
+        return self.strategy is not None and self.strategy.is_timed
 
     @property
     def held_round(self) -> int:
