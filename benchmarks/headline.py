@@ -7,6 +7,7 @@ for each benchmark, and the chart. Repeating the command runs only the benchmark
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -22,7 +23,11 @@ PEERS = "--peers-python"
 BENCHMARKS = {
     "sync.slow_links": f"--strategy auto --seeds 2 --arms ours ddp powersgd torchft {PEERS}",
     "training.own_loop": "--repeats 2 --pairs 0",
-    "training.small_models": "",
+    "faults.recovery": (
+        "--parts kills peers --kills 6 --seeds 0 --steps 900 "
+        f"--torchft-manager 3 --torchft-ddp 0 --torchrun-ddp 3 {PEERS}"
+    ),
+    "training.small_models": "--turns 2",
     "training.start": "",
     "training.large_state": "",
 }
@@ -47,7 +52,8 @@ def run(name: str, folder: Path, peers_python: str) -> bool:
     options += [peers_python] if PEERS in options else []
     partial.unlink(missing_ok=True)
     began_s = time.monotonic()
-    exit_code = subprocess.call([*command, *options, "--results", partial], cwd=ROOT)
+    env = {**os.environ, "COTERIE_MEASUREMENTS": "off"}  # Every run measures as a first one does.
+    exit_code = subprocess.call([*command, *options, "--results", partial], cwd=ROOT, env=env)
     progress(f"{name} took {(time.monotonic() - began_s) / 60:.1f} min.")
     if exit_code == 0:
         partial.replace(path)

@@ -33,7 +33,7 @@ Found = Iterator[dict[str, Any]]
 def kills(folder: Path, seed: int, num: int, steps: int) -> Found:
     """Run a job with `num` kills spread over its steps."""
     arm = "kills" if num else "free"
-    agents = {"local": NUM_AGENTS, "spares": 1}
+    agents = {"local": NUM_AGENTS, "spares": 0}
     wanted = job(arm, seed, until={"steps": steps}, agents=agents)
     rng, killed = random.Random(seed), Counter[str]()
     with running(wanted, folder / f"{arm}-{seed}") as run:

@@ -4,8 +4,8 @@ Faults are injected at seeded random times into real runs with three agents. The
 `peers` are interleaved. The parts `cut`, `stop`, `goodput` and `heartbeats` need root.
 
 `pauses_s` is how long the other agents stood still, and `back_s` is the time until the affected
-agent
-trained again. Goodput is relative to a run without faults, and `net` corrects it for absent agents.
+agent trained again. Goodput is relative to a run without faults, and `net` corrects it for absent
+agents.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Each process takes half of a batch. Throughput is measured from the second epoch on, and includes
 Coterie's evaluations and checkpoints. The machine's speed drifts, so the independent processes run
-directly before and after Coterie. DDP gives the held-out loss of synchronous training.
+directly before and after Coterie. DDP gives the held-out loss of synchronous training. The plain
+processes keep their freed memory as agents do, which makes the CNN faster than by default.
 
 In a case such as "cnn+competitor", each process is pinned to a core, and another program takes half
 of the first core at random moments. The independent processes then show the available capacity.
@@ -23,9 +24,11 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -38,6 +41,7 @@ from benchmarks.common.images import clothes
 from benchmarks.common.report import Results, make_parser, print_table, progress
 from benchmarks.training import small_networks
 from coterie.config.job import load_job
+from coterie.machine.torch_import import LARGE_BLOCK_BYTES, reuse_freed_memory
 from coterie.runs.audit import audit
 from coterie.runs.event_log import read
 from coterie.training.job_setup import setup_from_job
@@ -47,8 +51,13 @@ CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
 BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 1, 256
 NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
 NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
-ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}
-GOALS = ("speed ÷ plain", "computing", "DDP ÷ plain", "loss", "DDP's loss", "audit", "final plan")
+STRATEGIES = ("auto", "chain(Timed(16), Reduce(), Outer(1.0))")
+PLAIN_ENV = os.environ | {
+    "OMP_NUM_THREADS": "1",
+    "MALLOC_MMAP_THRESHOLD_": str(LARGE_BLOCK_BYTES),
+    "MALLOC_TRIM_THRESHOLD_": str(2 * LARGE_BLOCK_BYTES),
+}
+GOALS = ("speed ÷ plain", "computing", "loss", "audit", "final plan")
 TIMES = ("computing", "exchanging or waiting", "evaluating", "awaiting orders")
 GAP = (*TIMES, "step ratio", "interference", "agents' CPU use", "timed blocks")
 
@@ -82,13 +91,15 @@ def pin(pids: Sequence[int]) -> None:
         os.sched_setaffinity(pid, {core})
 
 
-def plain(kind: str, folder: Path, is_pinned: bool, is_ddp: bool = False) -> tuple[float, float]:
+def plain(
+    kind: str, folder: Path, is_pinned: bool, seed: int, is_ddp: bool = False
+) -> tuple[float, float]:
     """Return the samples per second of two plain processes while both run, and DDP's loss."""
     num_epochs = NUM_EPOCHS if is_ddp else NUM_PLAIN_EPOCHS
-    sizes = BATCH // 2, NUM_TRAIN[kind] // 2, num_epochs
+    sizes = BATCH // 2, NUM_TRAIN[kind] // 2, num_epochs, seed
     command = [sys.executable, "small_networks.py", kind, *map(str, sizes)]
     (folder / small_networks.STORE.name).unlink(missing_ok=True)
-    envs = [ONE_THREAD | ({"RANK": rank} if is_ddp else {}) for rank in "01"]
+    envs = [PLAIN_ENV | ({"RANK": rank} if is_ddp else {}) for rank in "01"]
     both = [subprocess.Popen(command, cwd=folder, env=env, stdout=subprocess.PIPE) for env in envs]
     pin([process.pid for process in both] if is_pinned else [])
     printed = np.array([[*map(float, process.communicate()[0].split())] for process in both])
@@ -98,11 +109,12 @@ def plain(kind: str, folder: Path, is_pinned: bool, is_ddp: bool = False) -> tup
     return float(num_steps * sizes[0] / (last_s - first_s)), float(printed[0, -1])
 
 
-def ours(kind: str, folder: Path, is_pinned: bool, strategy: str) -> list[Row]:
+def ours(kind: str, folder: Path, is_pinned: bool, seed: int, strategy: str) -> list[Row]:
     """Run `coterie train`, and return its events."""
     test = {"num": NUM_TEST, "start": NUM_TRAIN[kind]}
     job = {
         "name": kind,
+        "seed": seed,
         "task": {
             "model": {"call": "small_networks:model", "with": {"kind": kind}},
             "train": {"call": "small_networks:samples", "with": {"num": NUM_TRAIN[kind]}},
@@ -149,6 +161,7 @@ def step_ratio(kind: str, folder: Path) -> float:
     """Return the time of an agent's step divided by a plain one, including data loading."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
+    reuse_freed_memory()
     learner = ModelLearner(setup_from_job(load_job(folder / "job.yaml"), "cpu"))
     images, labels = (part[: NUM_TRAIN[kind]] for part in clothes().train.parts())
     batches = iter(DataLoader(TensorDataset(images / 255, labels), BATCH // 2, shuffle=True))
@@ -163,34 +176,46 @@ def step_ratio(kind: str, folder: Path) -> float:
     return float(np.median(ratios))
 
 
-def compare(case: str, folder: Path, args: Any, turn: int) -> Row:
-    progress(case)
-    kind, competes = case.partition("+")[0], case.endswith("+competitor")
-    with competitor(turn) if competes else nullcontext():
-        before_per_s, _ = plain(kind, folder, competes)
-        events = ours(kind, folder, competes, args.strategy)
-        plain_per_s = (before_per_s + plain(kind, folder, competes)[0]) / 2
-        ddp = None if args.no_ddp else plain(kind, folder, competes, is_ddp=True)
+def describe_run(kind: str, folder: Path, events: Sequence[Row], plain_per_s: float) -> Row:
     seconds, account = time_account(events)
-    speed = (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / seconds / plain_per_s
-    ratio, model = step_ratio(kind, folder), coterie.load(folder / "runs" / kind, "latest")
+    model = coterie.load(folder / "runs" / kind, "latest")
     return {
-        "case": case,
-        "speed ÷ plain": speed,
+        "speed ÷ plain": (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / seconds / plain_per_s,
         **account,
-        "step ratio": ratio,
-        "interference": account["computing"] / ratio / speed,
         "loss": small_networks.held_out_loss(model, *clothes().train.parts()),
         "audit": audit(events).is_exact,
-        **({"DDP ÷ plain": ddp[0] / plain_per_s, "DDP's loss": ddp[1]} if ddp else {}),
     }
+
+
+def compare(case: str, folder: Path, args: Any, turn: int) -> Iterator[Row]:
+    progress(case)
+    kind, competes, rows = case.partition("+")[0], case.endswith("+competitor"), list[Row]()
+
+    def run(arm: Callable[..., Any], *arguments: Any) -> Any:
+        with competitor(turn) if competes else nullcontext():
+            return arm(kind, folder, competes, turn, *arguments)
+
+    plain_per_s = [run(plain)[0]]
+    for strategy in args.strategy[:: (-1) ** turn]:
+        events = run(ours, strategy)
+        plain_per_s.append(run(plain)[0])
+        rows.append({"arm": strategy} | describe_run(kind, folder, events, fmean(plain_per_s[-2:])))
+    if not args.no_ddp:
+        ddp_per_s, loss = run(partial(plain, is_ddp=True))
+        speed = ddp_per_s / fmean(plain_per_s[-2:])
+        yield {"case": case, "arm": "DDP", "speed ÷ plain": speed, "loss": loss}
+    ratio = step_ratio(kind, folder)
+    for row in rows:
+        interference = row["computing"] / ratio / row["speed ÷ plain"]
+        causes = {"step ratio": ratio, "interference": interference}
+        yield {"case": case, **row, **causes, "plain_per_s": plain_per_s}
 
 
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("cases", nargs="*", default=CASES)
     parser.add_argument("--turns", type=int, default=1)
-    parser.add_argument("--strategy", default="auto")
+    parser.add_argument("--strategy", nargs="+", default=STRATEGIES)
     parser.add_argument("--no-ddp", action="store_true", help="skip the runs with DDP")
     parser.add_argument("--keep", type=Path, help="keep the last run in this folder")
     args = parser.parse_args()
@@ -201,9 +226,11 @@ def main() -> None:
             folder.mkdir(parents=True, exist_ok=True)
             shutil.copy(small_networks.__file__, folder)
             torch.save(clothes().train.parts(), folder / small_networks.IMAGES.name)
-            results.add(compare(case, folder, args, turn) for case in args.cases)
-    print_table("Two agents and two independent processes", results.measured, "case", GOALS)
-    print_table("Where the time goes", results.measured, "case", GAP)
+            for case in args.cases:
+                results.add(compare(case, folder, args, turn))
+    print_table("Two agents and two independent processes", results.measured, "case arm", GOALS)
+    rows = [row for row in results.measured if row["arm"] != "DDP"]
+    print_table("Where the time goes", rows, "case arm", GAP)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Four small Fashion-MNIST models, and a plain PyTorch loop that trains one of them.
 
-`python small_networks.py KIND BATCH SAMPLES EPOCHS` prints the time at which each step ended. If
+`python small_networks.py KIND BATCH SAMPLES EPOCHS SEED` prints when each step ended. If
 RANK is set, the process is one of two DDP ranks, and the last number is its held-out loss.
 Otherwise that number is NaN.
 """
@@ -86,9 +86,9 @@ def held_out_loss(net: nn.Module, images: Tensor, labels: Tensor) -> float:
     return float(nn.functional.cross_entropy(logits, labels[-NUM_HELD_OUT:]))
 
 
-def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> None:
+def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int, seed: int) -> None:
     torch.set_flush_denormal(True)  # as agents do
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     net, rank = model(kind), os.environ.get("RANK")
     loader = DataLoader(samples(num_samples, int(rank or 0) * num_samples), batch, shuffle=True)
     if rank:

@@ -3,6 +3,10 @@
 A plain PyTorch script and Coterie train the same model in turns. Both are timed from the start of
 their command, and each process notes when it reads a batch. Short runs include Coterie's final
 evaluation and checkpoint. The first repetition has no remembered measurements.
+
+Fine-tuning on two agents is timed until its first samples are leased, and compared with a script
+that prepares the same model and data with transformers and PEFT. `coterie finetune` also generates
+a sample response first, which `coterie train` on the same job does not.
 """
 
 from __future__ import annotations
@@ -20,10 +24,14 @@ from typing import Any
 
 import yaml
 
-from benchmarks.common.report import Results, Row, make_parser, print_table, progress
+from benchmarks.common.data import data_file
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
+from benchmarks.operations.second_machine import download_model
+from benchmarks.training.language_model import GSM8K, MODELS
 from coterie.runs.event_log import follow, read
 
 TASK = Path(__file__).with_name("scripts") / "short_run.py"
+PLAIN_LORA = TASK.with_name("prepare_lora.py")
 TIMEOUT_S = 120
 JOB = {
     "name": "start",
@@ -88,6 +96,31 @@ def time_replacement(cache: str) -> float:
         return first_batch_s(folder, planned_s, pid) - killed_s
 
 
+def time_fine_tuning() -> Iterator[Row]:
+    """Yield the seconds until the first step, without remembered measurements."""
+    lines = data_file("gsm8k/train.jsonl", GSM8K).read_text().splitlines(keepends=True)
+    env = {**os.environ, "COTERIE_MEASUREMENTS": "off", "HF_HUB_OFFLINE": "1"}
+    inputs = MODELS["135M"], "chats.jsonl"
+    options = ["--agents", "2", "--steps", "1", "--batch", "4", "--validation", "0.002"]
+    with TemporaryDirectory() as name:
+
+        def first_step_s(*words: str) -> float:
+            command = [sys.executable, "-m", "coterie.cli", *words, "--runs", words[0]]
+            began_s = time.time()
+            subprocess.check_output(command, cwd=name, env=env)
+            events = read(Path(name, words[0], "chats/events.jsonl"))
+            return select(events, kind="block")[0]["time_s"] - began_s
+
+        Path(name, "chats.jsonl").write_text("".join(lines[:800]))
+        times_s = {"finetune": first_step_s("finetune", *inputs, *options)}
+        command, began_s = [sys.executable, str(PLAIN_LORA), *inputs], time.time()
+        plain_s = float(subprocess.check_output(command, cwd=name, env=env)) - began_s
+        times_s["train"] = first_step_s("train", "chats.yaml")
+    for word, ours_s in times_s.items():
+        times = {"coterie_s": ours_s, "plain_s": plain_s, "ratio": ours_s / plain_s}
+        yield {"what": f"first step of LoRA, {word}", "agents": 2, **times}
+
+
 def measure(cache: str) -> Iterator[Row]:
     one, plain, two = (time_short_run(cache, job) for job in (JOB, None, {**JOB, "agents": 2}))
     for agents, ours in ((1, one), (2, two)):
@@ -100,12 +133,17 @@ def measure(cache: str) -> Iterator[Row]:
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--fine-tuning", type=int, default=2, help="its number of repetitions")
     args = parser.parse_args()
     results = Results(args, [])
     with TemporaryDirectory() as cache:
         for repeat in range(0 if args.show else args.repeats):
             progress(f"repetition {repeat + 1} of {args.repeats}")
             results.add(measure(cache))
+    if args.fine_tuning and not args.show:
+        download_model()
+        for _ in range(args.fine_tuning):
+            results.add(time_fine_tuning())
     print_table("The start of a run", results.measured, "what agents")
 
 

@@ -1,8 +1,11 @@
-"""Huge pages are requested only where that helps, and never against the user's word."""
+"""A process that trains gets memory settings that avoid page faults."""
 
 from __future__ import annotations
 
 import os
+import platform
+import subprocess
+import sys
 
 import pytest
 
@@ -25,3 +28,19 @@ def test_the_variable_follows_the_kernel(kernel_setting, given, expected, tmp_pa
         (tmp_path / "enabled").write_text(kernel_setting)
     request_huge_pages(tmp_path / "enabled")
     assert os.environ.get(TORCH_VARIABLE) == expected
+
+
+COUNT_PAGE_FAULTS = """
+from resource import RUSAGE_SELF, getrusage
+from coterie.machine.torch_import import reuse_freed_memory
+reuse_freed_memory()
+for _ in range(4):
+    before = getrusage(RUSAGE_SELF).ru_minflt
+    [b"x" * (3 << 20) for _ in range(6)]
+print(getrusage(RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="Other allocators differ.")
+def test_a_step_reuses_the_pages_of_the_previous_step():
+    assert int(subprocess.check_output([sys.executable, "-c", COUNT_PAGE_FAULTS])) < 100

@@ -59,6 +59,7 @@ from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.parent_process import ProcessWatchdog
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
+from coterie.machine.torch_import import reuse_freed_memory
 from coterie.runs.event_text import printable
 from coterie.tasks.allowed_calls import EVERY_MODULE, check_calls
 from coterie.tasks.passes import seeded_rng
@@ -376,6 +377,7 @@ def run_spare(
 def _configure_torch(num_threads: int) -> None:
     torch.set_num_threads(num_threads or max(1, int(granted_cores())))
     torch.set_flush_denormal(True)  # denormals, as in decayed moments, are slow
+    reuse_freed_memory()
 
 
 def _run_with_exit_code(run: Callable[[], str]) -> int:

@@ -29,7 +29,7 @@ from coterie.launch.result import RunResult
 from coterie.launch.split_choice import is_split
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import visible_gpus
-from coterie.machine.torch_import import import_torch
+from coterie.machine.torch_import import import_torch, reuse_freed_memory
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
 from coterie.runs import checkpoint
@@ -197,6 +197,7 @@ def _run_single_device(
     from coterie.machine.torch_device import best_device
     from coterie.training.job_setup import setup_from_job
 
+    reuse_freed_memory()
     try:
         (setup,) = setups.values() if setups else (setup_from_job(job, best_device()),)
         device_run = SingleDeviceRun(job, setup, run)

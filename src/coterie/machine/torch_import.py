@@ -11,6 +11,7 @@ from pathlib import Path
 
 KERNEL_SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
+LARGE_BLOCK_BYTES = 31 << 20  # glibc adapts to blocks of up to 32 MiB.
 
 
 def import_torch(*users: str) -> None:
@@ -48,3 +49,13 @@ def request_huge_pages(setting: Path = KERNEL_SETTING) -> None:
     with suppress(OSError):  # not Linux, or a kernel without them
         if "[madvise]" in setting.read_text():
             os.environ.setdefault(TORCH_VARIABLE, "1")
+
+
+def reuse_freed_memory() -> None:
+    """Make glibc keep up to 62 MiB of freed memory, so that a step reuses the last step's pages.
+
+    glibc keeps twice the size of the largest block that has been freed, unless the user has set
+    its thresholds (see `man mallopt`). A small CNN frees more than that in each step, and would
+    spend a fifth of its time on page faults.
+    """
+    bytes(LARGE_BLOCK_BYTES)

@@ -2,14 +2,17 @@
 
 import math
 import os
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 from coterie.agents.profiling import quick_start, speed
 from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.profiling.remembered import FOLDER_VARIABLE, StepRecords
 from coterie.agents.welcome import make_hello
 from coterie.config.job import parse_job
+from coterie.tasks.language_model.task import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock
 from tests.agents.profiling.test_speed import learner
@@ -51,6 +54,26 @@ def test_a_language_model_computes_one_sample_unless_its_record_holds():
     mine = learner()
     mine.accumulating_task = mine.task
     assert [probe(mine, sample_s)[1] for sample_s in (0.3, 0.3, 0.15)] == [[1], [], [1]]
+
+
+def language_learner(num_tokens, dtype=torch.float32):
+    mine = learner()
+    task = Mock(LanguageModel, dtype=dtype, sample_costs=(num_tokens,), num_train=1)
+    mine.task = mine.accumulating_task = task
+    return mine
+
+
+def test_a_slow_language_model_starts_without_a_trial_step():
+    (fast, sizes), (slow, _) = (probe(language_learner(10**6), each_s) for each_s in (0.1, 0.3))
+    assert not sizes
+    assert slow.timings == ((1, pytest.approx(3 * fast.timings[0][1])),)
+
+
+def test_a_language_model_is_timed_where_a_prediction_would_be_wrong():
+    throttled = new_profiler(agents={"local": 2, "speeds": [1, 0.5]})
+    assert probe(language_learner(1))[1]
+    assert probe(language_learner(10**6, torch.bfloat16))[1]
+    assert probe(language_learner(10**6), profiler=throttled)[1]
 
 
 @pytest.mark.parametrize("sample_s", [0.002, 0.008])

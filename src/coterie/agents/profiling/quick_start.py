@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coterie.agents.profiling.remembered import StepRecords
 from coterie.agents.profiling.speed import THOROUGH, Effort, probe_steps
@@ -37,9 +37,11 @@ class StepProfiler:
         is_brief, self.has_probed = not (self.has_probed or job.baselines), True
         # A CPU quota lets a short burst run at full speed.
         is_throttled = job.agents.speeds is not None or (cpu_quota_cores() or 1) % 1 > 0
+        effort = BRIEF if is_brief else THOROUGH
         if is_brief and not is_throttled:
+            effort = replace(effort, predicts=True)
             probe = probe.model_copy(update={"seconds": min(probe.seconds, BRIEF_S)})
         agent = self.hello.name, self.hello.device, self.hello.limit_bytes, cores
         scope = job.task, job.script, job.deterministic, job.agents.local, job.agents.speeds, agent
-        records, effort = StepRecords.of_user(repr(scope)), BRIEF if is_brief else THOROUGH
+        records = StepRecords.of_user(repr(scope))
         return probe_steps(learner, probe, free_bytes, is_awaited, effort, records)

@@ -21,6 +21,7 @@ from coterie.agents.profiling.remembered import StepRecords, StepTimes, recall, 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
+from coterie.tasks.language_model.task import LanguageModel
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile
@@ -54,6 +55,7 @@ class Effort:
     max_probe_s: float = MAX_PROBE_S
     max_sample_s: float = MAX_STEP_S  # If one micro-batch takes longer, nothing else is timed.
     recalls: bool = False  # whether an earlier run's record may replace the timing
+    predicts: bool = False  # whether a count of operations may replace a slow micro-batch
 
 
 THOROUGH = Effort()
@@ -78,13 +80,15 @@ def probe_steps(
     if learner.accumulating_task is None:
         check_s = yield from trial.warm_up()
     else:  # Even one sample takes long, and the task itself keeps within the free memory.
-        check_s = (yield from _time_products(learner.setup.device)) if records else MIN_STEP_S
+        is_checked = records is not None or effort.predicts
+        check_s = (yield from _time_products(learner.setup.device)) if is_checked else MIN_STEP_S
     small_bytes = trial.saved.get(trial.small, 0)
     largest_bytes = small_bytes / trial.small * large  # parameters count in it
     estimate, warning = yield from _estimate_memory(learner, large, largest_bytes, free_bytes)
     sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
     path = records.path(learner, sizes, probe.cuts, small_bytes) if records else None
     times = recall(path, check_s) if path and effort.recalls else None
+    times = times or trial.predict(check_s)
     if times is None:
         times = yield from trial.measure(sizes, check_s)
         if path and not trial.is_cut_short:
@@ -127,6 +131,24 @@ class _Trial:
             self.saved[self.small], self._warm_up_s = yield from _timed(measure, self.small)
         return self._warm_up_s
 
+    def predict(self, check_s: float) -> StepTimes | None:
+        """Predict a slow language model's time for an example from that of the matrix products.
+
+        This holds for float32 on a CPU. Such small products would leave most of a GPU idle.
+        """
+        learner, task = self._learner, self._learner.task
+        if not (self._effort.predicts and isinstance(task, LanguageModel)) or self._probe.cuts:
+            return None
+        if learner.setup.device != "cpu" or task.dtype != torch.float32:
+            return None
+        # A weight is multiplied in both passes, and once more for its own gradient.
+        per_token = sum(p.numel() * (2 + p.requires_grad) for p in learner.model.parameters())
+        multiplication_s = check_s / (NUM_CHECK_PRODUCTS * CHECK_WIDTH**3)
+        sample_s = fmean(task.sample_costs) * per_token * multiplication_s
+        if sample_s <= self._effort.max_sample_s:
+            return None
+        return StepTimes(timings=((1, sample_s),), saved_bytes={1: 0}, chain=(), check_s=check_s)
+
     def measure(self, sizes: Sequence[int], check_s: float) -> effects.EffectGenerator[StepTimes]:
         """Time steps of these sizes, and the model's layers."""
         warm_up_s = yield from self.warm_up()
@@ -152,6 +174,7 @@ class _Trial:
 def _time_products(device: str) -> effects.EffectGenerator[float]:
     """Time a fixed number of matrix products, which shows whether a device's speed has changed."""
     matrix = torch.ones(CHECK_WIDTH, CHECK_WIDTH, device=device)
+    matrix @= matrix  # The first product also loads the kernel.
 
     def multiply() -> float:
         return sum(float((matrix @ matrix)[0, 0]) for _ in range(NUM_CHECK_PRODUCTS))

@@ -370,9 +370,8 @@ class SeparateAgent:
         yield effects.SendMessage(Goodbye())
 
     def _finish_learner(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
-        for message in slot.state_messages(
-            self.file_sender
-        ):  # first, since the evaluation may fail
+        # The state is sent first, because the evaluation may fail.
+        for message in slot.state_messages(self.file_sender):
             yield effects.SendMessage(message)
         yield from self._evaluate(slot)
         for message in (slot.progress_message(), *slot.best_messages(self.file_sender)):

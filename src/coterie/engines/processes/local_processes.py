@@ -269,10 +269,8 @@ class ServerProcess:
         self.starts.record_start(time.monotonic())
         command = ["coterie.agents.server_process", self.endpoint]
         command += [str(self.run_folder / OWN_KEY_FILE), str(self.launcher_pid)]
-        env, log = (
-            {**agent_environment(), "OMP_NUM_THREADS": "1"},
-            self.run_folder / f"{SERVER}.log",
-        )
+        env = {**agent_environment(), "OMP_NUM_THREADS": "1"}
+        log = self.run_folder / f"{SERVER}.log"
         self.popen = ModuleCommand(command, env, log).start(self.fork_server)
 
     def adopt(self, pid: int) -> None:
