@@ -1,36 +1,20 @@
-"""A command's process ends, whatever threads it leaves behind."""
+"""An exit that skips Python's shutdown still writes the files that a script has left open."""
 
-import pytest
+import gzip
+import subprocess
+import sys
 
-pytestmark = pytest.mark.processes
-
-COMMAND = """
-import atexit, sys, threading, time
-from concurrent.futures import ThreadPoolExecutor
-from coterie.cli import app, main
-
-pool, never = ThreadPoolExecutor(1), threading.Event()
-
-@app.command()
-def idle_pool():
-    threading.Thread(target=never.wait, daemon=True).start()
-    pool.submit(lambda: (time.sleep(0.1), print("written")))
-
-@app.command()
-def interrupted():
-    pool.submit(never.wait)
-    raise KeyboardInterrupt
-
-atexit.register(print, "cleaned up")
-main()
+PROGRAM = """
+import gzip, threading
+from coterie.cli.process_exit import exit_process
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+plain, packed = open("log", "w"), gzip.open("log.gz", "wt")
+plain.write("loss"), packed.write("loss")
+exit_process(SystemExit(0))
 """
 
 
-def test_work_of_a_thread_pool_is_finished_and_its_idle_thread_is_not_waited_for(desk):
-    finished = desk.finish(desk.python("-c", COMMAND, "idle-pool"))
-    assert (finished.code, finished.out) == (0, "written\ncleaned up\n")
-
-
-def test_after_ctrl_c_no_thread_is_waited_for(desk):
-    finished = desk.finish(desk.python("-c", COMMAND, "interrupted"))
-    assert (finished.code, finished.out) == (130, "cleaned up\n")
+def test_open_files_keep_their_contents(tmp_path):
+    subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, check=True)
+    assert (tmp_path / "log").read_text() == "loss"
+    assert gzip.decompress((tmp_path / "log.gz").read_bytes()) == b"loss"

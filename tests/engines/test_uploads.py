@@ -228,3 +228,19 @@ def test_a_remote_agent_cannot_name_a_file_of_the_coordinator(copied, tmp_path):
     assert file.exists()
     with pytest.raises(ValidationError):
         FileOffer(token="../own.key", file=BEST_FILE, ticket=1, is_staged=True)
+
+
+def test_best_weights_that_were_lost_with_an_agent_are_evaluated_again():
+    run = Uploading("chain(Timed(2), Reduce(), Outer(1.0))", num_epochs=2)
+
+    def kill_the_sender(name, message):
+        if getattr(message, "file", "") != BEST_FILE:
+            return message
+        run.alter = lambda other, message: other != name and message
+        return run._schedule(0.0, lambda: run._inject_fault(Fault(name, 0.0)))
+
+    run.alter = kill_the_sender
+    run.finish()
+    first, second, _ = (event for event in run.outcome.events if event["kind"] == "scores")
+    assert first["metrics"] == second["metrics"]
+    assert "before it had sent the best weights" in str(run.outcome.events)

@@ -56,6 +56,7 @@ from coterie.errors import (
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.memory_limit import own_limit_bytes
+from coterie.machine.open_files import flush_open_files
 from coterie.machine.parent_process import ProcessWatchdog
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
@@ -210,7 +211,7 @@ def _run_job(
             context = ScriptContext(
                 hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
-            return _print_reason(run_script(context)), False
+            return _run_script(context), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender)
@@ -236,6 +237,13 @@ def _refuse(client: ControlClient, error: CoterieError) -> str:
     if is_remote_agent() and not isinstance(error, Stopped):
         raise AgentRefused(str(error)) from None
     return _print_reason(str(error))
+
+
+def _run_script(context: ScriptContext) -> str:
+    try:
+        return _print_reason(run_script(context))
+    finally:
+        flush_open_files()  # The garbage collector may close a file before its buffer.
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:

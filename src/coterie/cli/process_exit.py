@@ -9,6 +9,8 @@ import threading
 from contextlib import suppress
 from typing import NoReturn
 
+from coterie.machine.open_files import flush_open_files
+
 
 def exit_process(system_exit: SystemExit) -> NoReturn:
     """Exit with the code of `system_exit`.
@@ -23,6 +25,7 @@ def exit_process(system_exit: SystemExit) -> NoReturn:
         # Unlike join(), this first tells the idle threads of pools to end.
         threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
+    flush_open_files(is_exiting=True)
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):  # the reader of a pipe may have ended
             stream.flush()

@@ -223,7 +223,14 @@ def was_finished(run: Run) -> bool:
     """Return whether the previous coordinator had trained, evaluated and saved everything."""
     ledger = run.progress.ledger
     is_saved = ledger.is_idle and run.results.last_saved_round == ledger.committed
-    return is_saved and run.training_began_s > 0 and bool(run.reached_limit())
+    return is_saved and _is_scored(run) and run.training_began_s > 0 and bool(run.reached_limit())
+
+
+def _is_scored(run: Run) -> bool:
+    """Return whether the last round was evaluated. Scripts evaluate by themselves."""
+    results = run.results
+    scored_round = results.scores.round if results.scores and not results.has_lost_best else -1
+    return run.job.script is not None or scored_round >= run.progress.ledger.committed
 
 
 # -- training ------------------------------------------------------------------------------------
@@ -302,9 +309,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     if not run.has_begun:
         return True
     yield from drain_rounds(run)
-    scored_round = results.scores.round if results.scores and not results.has_lost_best else -1
-    is_scored = run.job.script is not None or scored_round >= ledger.committed
-    if not run.is_interrupted and not is_scored:
+    if not (run.is_interrupted or _is_scored(run)):
         yield from evaluate(run)
     yield Wait(  # chunks of an earlier state could be mistaken for the final one
         lambda: membership.is_aborted or results.partial_checkpoint is None,

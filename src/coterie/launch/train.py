@@ -246,6 +246,10 @@ def _check_tasks(task: NamedTask | Sequence[NamedTask]) -> list[NamedTask]:
     tasks = list(task) if isinstance(task, Sequence) else [task]
     if not tasks:
         raise JobError("The list of tasks is empty. Pass at least one task.")
+    if unnamed := [each for each in tasks if not hasattr(each, "name")]:
+        raise JobError(
+            f"{unnamed[0]!r:.80} is not a task. Pass an object such as coterie.Supervised(...)."
+        )
     names = [each.name for each in tasks]
     if duplicates := sorted({name for name in names if names.count(name) > 1}):
         raise JobError(f"Two tasks are called {duplicates[0]}. Rename one of them.")
@@ -317,7 +321,7 @@ def _check_importable(section: Mapping[str, Any]) -> None:
     if _has_main_file():
         raise JobError(
             f"{problem}, which only this process has.{advice} Move the code to the top level of "
-            "a module."
+            "a module. A functools.partial must have only keyword arguments."
         )
     path = Path.cwd() / "my_task.py"
     raise JobError(

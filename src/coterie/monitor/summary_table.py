@@ -35,7 +35,14 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     # Separate tasks keep their clock.
     if is_resumed and "seconds" in texts and "pupils" not in summary:
         texts["seconds"] += " since the resume"
-    failure_keys = ("kills_survived", "rejoined", "samples_lost", "samples_repeated", "pause_s")
+    failure_keys = (
+        "kills_survived",
+        "suspected",
+        "rejoined",
+        "samples_lost",
+        "samples_repeated",
+        "pause_s",
+    )
     knowledge_keys = ("handed_over", "lessons_taken", "lessons_refused")
     sent_bytes = numbers_of(summary, "published_bytes")
     rows = {
@@ -114,6 +121,7 @@ _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {
     "handed_over": lambda n: f"{format_number(n)} tasks moved to another agent" if n else "",
     "lessons_taken": lambda n: f"{format_number(n)} updates accepted",
     "lessons_refused": lambda n: f"{format_number(n)} rejected",
+    "suspected": lambda n: f"{format_number(n)} suspected" if n else "",
     "rejoined": lambda n: f"{format_number(n)} rejoined" if n else "",
     "samples_lost": lambda n: f"{format_number(n)} samples lost",
     "samples_repeated": lambda n: f"{format_number(n)} repeated",

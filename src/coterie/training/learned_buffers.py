@@ -5,6 +5,8 @@ Shape suffixes: B buffers, L those that training changes, N their values as one 
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import torch
 from torch import Tensor, nn
 
@@ -25,6 +27,7 @@ class LearnedBuffers:
         self.learned: list[int] = []  # those that any agent has changed in this group
         self.first_round = 0  # the last round before the group was formed
         self._norms_B: Tensor = torch.empty(0)
+        self._committed: dict[int, Tensor] = {}  # to which timed rounds return after a failure
 
     def __len__(self) -> int:
         return len(self._places)
@@ -66,6 +69,17 @@ class LearnedBuffers:
         """Return copies of the learned buffers."""
         return [self._tensor(index).detach().clone() for index in self.learned]
 
+    def keep_committed(self, indices: Collection[int] | None) -> None:
+        """Keep copies of these buffers, or of all. `load_late_means` updates the copies."""
+        kept = range(len(self)) if indices is None else indices
+        self._committed = {index: self._tensor(index).detach().clone() for index in kept}
+
+    def restore_committed(self) -> None:
+        """Undo the changes since the last committed round."""
+        for index, values in self._committed.items():
+            if self._tensor(index).shape == values.shape:  # A model may have grown a cache.
+                self._tensor(index).detach().copy_(values)
+
     def load_late_means(self, total: Tensor, sent: list[Tensor]) -> None:
         """Load the means like `load_means`, and keep the changes made since `sent` was copied."""
         current, norms_B = self.copies(), self._norms_B
@@ -74,6 +88,7 @@ class LearnedBuffers:
         for index, weight, before, now in zip(self.learned, weights, sent, current, strict=True):
             mean = self._tensor(index).detach()
             if weight > 0:
+                self._committed[index] = mean.clone()
                 merged = mean + (now - before).nan_to_num(0.0, 0.0, 0.0)
                 lowest = torch.minimum(mean, now)  # A variance must not fall to zero or below.
                 mean.copy_(torch.where(lowest >= 0, torch.maximum(merged, lowest), merged))

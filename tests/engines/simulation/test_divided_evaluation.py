@@ -24,9 +24,11 @@ def ordered_median(predictions, targets):
     return predictions[:, 0].cumsum(0).median()
 
 
-def evaluations(strategy="local-sgd(4)", faults=(), metric=ordered_median, **options):
+def evaluations(
+    strategy="local-sgd(4)", faults=(), metric=ordered_median, first=nn.BatchNorm1d, **options
+):
     """Check a run's last metrics against those of one agent, and return its `scores` events."""
-    model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
+    model = nn.Sequential(first(4), nn.Linear(4, 3))
     test = TensorDataset(TEST_INPUTS, TEST_INPUTS[:, :3].argmax(1))
     train = TensorDataset(INPUTS, TARGETS)
     task = Supervised("t", model, train, test, metrics={"accuracy": metric}, **options)
@@ -48,6 +50,19 @@ def test_a_divided_evaluation_is_shorter_and_gives_the_same_metrics(strategy):
 
 def test_outputs_of_a_model_with_other_buffers_are_not_used():
     assert len(evaluations("chain(Every(4, overlap=1), Reduce(), Outer(1.0))")) == 2
+
+
+class Shifted(nn.Identity):
+    shift = 0.0
+
+    def forward(self, inputs):
+        if self.training:
+            self.shift = float(inputs.mean())
+        return inputs - self.shift
+
+
+def test_outputs_of_a_model_with_other_attributes_are_not_used():
+    assert len(evaluations(first=Shifted)) == 2
 
 
 def test_outputs_that_cannot_be_sent_are_computed_by_the_first_agent():

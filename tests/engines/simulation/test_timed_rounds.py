@@ -11,7 +11,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import step
+from coterie.agents.group import recovery, step
+from coterie.coordinator.rounds import receive_files
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
@@ -307,3 +308,43 @@ def test_machines_that_slow_down_do_not_count_against_the_kind_of_round():
     result = simulate(given, counting(), world("ab"), faults)
     factors = dict(of_kind(result, "decision")[-1]["world"]["time_factors"])
     assert factors["timed"] < 1.05 < factors["steps"]
+
+
+@pytest.mark.parametrize("strategy", [TIMED, "all-reduce"])
+def test_a_run_that_resumes_at_its_last_step_is_evaluated(strategy):
+    given = timed_job(strategy=strategy, until={"epochs": 1})
+    first = simulate(given, counting(), world("ab"))
+    saved = first.checkpoints[-1]
+    second = simulate(given, counting(), world("ab"), (), ResumeState(saved.files, saved.meta))
+    assert second.summary["metrics"] == first.summary["metrics"]
+
+
+def test_discarded_steps_leave_no_trace_in_the_buffers(monkeypatch):
+    inputs = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(0))
+    pairs = TensorDataset(inputs, inputs.argmax(1))
+    task = Supervised("bn", nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 4)), pairs, pairs)
+    leave_rounds, means = recovery._leave_rounds, {}
+
+    def recording(member):
+        yield from leave_rounds(member)
+        means[member.name] = member.committed_round, member.learner.model[0].running_mean.tolist()
+
+    monkeypatch.setattr(recovery, "_leave_rounds", recording)
+    setup = LearnerSetup(task, torch.optim.SGD)
+    simulate(timed_job(until={"epochs": 2}), setup, world(), [Fault("c", 4.2)])
+    assert means["a"] == means["b"] != means["c"]
+
+
+@pytest.mark.parametrize("strategy", [TIMED, "local-sgd(5)", "all-reduce"])
+def test_the_log_has_all_rounds_of_a_checkpoint_once_it_is_complete(monkeypatch, strategy):
+    accept, unlogged = receive_files._accept, set()
+
+    def recording(run, *arguments):
+        accept(run, *arguments)
+        rounds = [*run.progress.ledger.provisional, *run.progress.ledger.issued]
+        unlogged.update(number for number in rounds if number <= run.results.last_saved_round)
+
+    monkeypatch.setattr(receive_files, "_accept", recording)
+    given = timed_job(strategy=strategy, until={"epochs": 1}, checkpoint_every_s=1.0)
+    assert len(simulate(given, counting(), world("ab")).checkpoints) > 1
+    assert not unlogged

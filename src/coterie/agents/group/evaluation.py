@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
+from numbers import Number
 from typing import Any
 
 import torch
@@ -92,9 +93,14 @@ def _combine(member: GroupMember, outputs: list[Any]) -> dict[str, float]:
 
 
 def _digest(model: nn.Module) -> int | None:
-    """Hash the parameters and buffers, or return None if one of them is not a dense tensor."""
-    digest = 0
-    for name, values in chain(model.named_parameters(), model.named_buffers()):
+    """Hash the tensors and numbers that a model holds, or return None if it has other state."""
+    if any(type(each).get_extra_state is not nn.Module.get_extra_state for each in model.modules()):
+        return None
+    attributes = [item for module in model.modules() for item in sorted(vars(module).items())]
+    numbers = [(name, value) for name, value in attributes if isinstance(value, Number)]
+    tensors = [(name, value) for name, value in attributes if isinstance(value, Tensor)]
+    digest = zlib.crc32(repr(numbers).encode())
+    for name, values in chain(model.named_parameters(), model.named_buffers(), tensors):
         if values.layout != torch.strided or values.is_quantized or values.is_meta:
             return None
         if values.numel() and not name.endswith("num_batches_tracked"):  # unused in evaluation

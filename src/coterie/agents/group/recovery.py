@@ -146,7 +146,7 @@ def _leave_rounds(member: GroupMember) -> effects.EffectGenerator[None]:
         collective, member.pending.collective = member.pending.collective, None
         yield effects.AbandonCollective(collective)  # the others have left it
     if member.has_timed_rounds:
-        member.clock.discard_open_rounds()
+        member.clock.discard_open_rounds(member.buffers)
         member.learner.load_vector(member.global_params())
 
 

@@ -62,6 +62,8 @@ def _begin_block(member: GroupMember, order: Block) -> EffectGenerator[TimedBloc
     planned = {name: share * order.every / order.round_s for name, share in order.shares.items()}
     clock.speeds = {name: clock.speeds.get(name) or planned[name] for name in planned}
     clock.began_s = now_s
+    if not clock.open_blocks:
+        member.buffers.keep_committed(clock.changing_buffers)
     clock.open_blocks.append(block)
     _reserve(block, order.first_round)
     member.batch_in_progress = block.share

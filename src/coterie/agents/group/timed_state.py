@@ -12,6 +12,7 @@ from torch import Tensor
 
 from coterie.leases import Span, count_positions, count_steps, split_spans
 from coterie.sync.sample_queues import Queues, round_fraction
+from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.step_schedule import StepSchedule
 from coterie.transport.control.messages import Block
@@ -71,8 +72,10 @@ class RoundClock:
     sent_buffers: list[Tensor] = field(default_factory=list)
     sent_at_s: float = 0.0
 
-    def discard_open_rounds(self) -> None:
+    def discard_open_rounds(self, buffers: LearnedBuffers) -> None:
         """Forget the steps since the last committed round."""
         if self.open_blocks:
             self.open_blocks[0].schedule.rewind_to(self.open_blocks[0].committed_step)
+            buffers.restore_committed()
+            self.sent_buffers = buffers.copies()  # A peer may still send the pending result.
         self.open_blocks, self.sent_params_N = [], None

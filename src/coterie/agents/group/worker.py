@@ -328,6 +328,8 @@ class Worker(GroupMember):
         yield from finish_sync(self)
         if self.has_timed_rounds and order.group_version < self.membership.version:
             return  # The requested round may have been discarded.
+        if not self.membership.is_asynchronous:
+            yield from self.send_report()  # The log must have every round of a checkpoint.
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)

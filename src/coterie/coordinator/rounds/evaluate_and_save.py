@@ -106,7 +106,8 @@ def is_evaluation_due(run: Run) -> bool:
     """
     if run.job.script is not None:
         return False
-    if is_score_due_after(run, run.progress.ledger.num_whole_epochs_learned):
+    num_epochs = run.progress.ledger.num_whole_epochs_learned
+    if run.results.has_lost_best or is_score_due_after(run, num_epochs):
         return True
     since_s = run.now_s - run.results.last_scored_s
     cost_s = run.results.scores.seconds if run.results.scores else 0.0

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from coterie.coordinator.rounds.frozen_weights import FROZEN_TICKET, completed
+from coterie.coordinator.rounds.schedule import missing_reports
+from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.uploads import Upload
 from coterie.coordinator.state_cost import chunk_sizes_bytes, request_sizes_bytes
@@ -161,3 +163,13 @@ def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData
         partial.files[message.file] = data
         if partial.is_complete:
             results.complete_checkpoint(run.outbox, run.now_s)
+            _log_saved_rounds(run)
+
+
+def _log_saved_rounds(run: Run) -> None:
+    """Log the rounds of the newest checkpoint now, because a run that resumes from it cannot."""
+    saved_round = run.results.last_saved_round
+    # With a server, some agents may not hold these rounds, so a failure could still undo them.
+    if not (run.membership.server.is_used or missing_reports(run, saved_round)):
+        run.progress.ledger.finalize(saved_round)
+        log_final(run)

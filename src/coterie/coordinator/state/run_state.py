@@ -252,6 +252,9 @@ class Run(BaseRun):
         membership.missing.add(name)
         membership.up_to_date.discard(name)
         self.planning.left_out.discard(name)
+        if (awaited := self.results.awaited_best) is not None and awaited.member == name:
+            text = f"{name} was lost before it had sent the best weights, so they may be missing."
+            self.outbox.log(events.RunWarning(text=f"{text} The model will be evaluated again."))
         self.results.drop_files_of(name)
         if had_work := self.has_work(name):
             membership.is_aborted = self.results.has_shrunk_since_save = True

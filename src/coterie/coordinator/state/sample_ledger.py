@@ -353,9 +353,9 @@ class SampleLedger:
             self.commit(each, self.issued[each].leases)
         self.finalize()
 
-    def finalize(self) -> None:
-        """Make every committed round final, at the end of the run."""
-        self._finalize_before(before=self.next_round)
+    def finalize(self, last_round: int | None = None) -> None:
+        """Make the committed rounds final, up to `last_round` if it is given."""
+        self._finalize_before(before=self.next_round if last_round is None else last_round + 1)
 
     # -- events -----------------------------------------------------------------------------------
 
