@@ -48,7 +48,7 @@ from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 
 CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
-BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 1, 256
+BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 2, 256
 NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
 NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
 STRATEGIES = ("auto", "chain(Timed(16), Reduce(), Outer(1.0))")
