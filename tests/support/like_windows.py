@@ -1,7 +1,7 @@
 """Source code that removes from a Python process on Linux what Windows lacks."""
 
 LIKE_WINDOWS = """
-import importlib, os, pathlib, pkgutil, signal, socket, sys, tempfile, threading
+import functools, importlib, os, pathlib, pkgutil, signal, socket, sys, tempfile, threading
 import asyncio, filelock, mmap, multiprocessing.popen_spawn_posix, multiprocessing.queues, time
 import psutil, pydantic, rich.live, safetensors.torch, scipy.optimize, torch, typer.testing
 import sklearn.base, sklearn.utils.validation, torch.distributed, yaml, zmq, zmq.auth.thread
@@ -12,6 +12,7 @@ net = nn.Linear(2, 2)  # torch loads more of itself with the first step
 net(torch.ones(1, 2)).sum().backward()
 torch.optim.SGD(net.parameters(), lr=0.1).step()
 
+socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)  # Windows emulates it.
 for name in "fcntl grp pty pwd resource termios tty".split():
     sys.modules[name] = None
 LACKING = {
