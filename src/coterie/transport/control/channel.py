@@ -50,6 +50,7 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 from coterie.transport.control.probe import PROBE_REQUEST, encode_response
+from coterie.transport.control.shutdown import terminate
 
 # ZeroMQ pings idle connections and reconnects if no reply comes. TCP alone would wait for minutes.
 PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
@@ -397,7 +398,7 @@ class ControlServer:
         """Send what is queued, then close the port."""
         self._socket.close(linger=LINGER_MS)
         self._authenticator.stop()
-        self._context.term()
+        terminate(self._context)
         self.port_forwarder.close()
 
 

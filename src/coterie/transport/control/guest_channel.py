@@ -29,6 +29,7 @@ from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 from coterie.transport.control.probe import PROBE_REQUEST, encode_response
+from coterie.transport.control.shutdown import terminate
 
 CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
@@ -143,7 +144,7 @@ class GuestServer:
         """Send what is queued, then close the port."""
         self._socket.close(linger=channel.LINGER_MS)
         self._authenticator.stop()
-        self._context.term()
+        terminate(self._context)
         self._forwarder.close()
 
 

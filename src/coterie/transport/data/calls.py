@@ -31,6 +31,7 @@ from coterie.transport.control.port_forwarder import (
     name_of_identity,
     padded_identity,
 )
+from coterie.transport.control.shutdown import AsyncContext
 from coterie.transport.data.relay import BUFFER_BYTES, split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
@@ -91,7 +92,7 @@ class CallServer:
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
         public_key, secret_key = zmq.curve_keypair()
-        self._context = zmq.asyncio.Context()
+        self._context = AsyncContext()
         self._authenticator = AsyncioAuthenticator(self._context)
         self._authenticator.start()
         self._authenticator.configure_curve_callback(domain="*", credentials_provider=admission)
@@ -142,7 +143,7 @@ class CallServer:
 
     async def close(self) -> None:
         """Fail all open calls and close the port. Calling it again does nothing."""
-        if self._context.closed:
+        if self._router.closed:
             return
         await cancel_all(*self._tasks)
         for name in list(self._open):
@@ -206,7 +207,7 @@ class CallAnswerer:
     ) -> None:
         self._endpoint, server_public = split_address(address)
         self._about = about
-        self._context = zmq.asyncio.Context()
+        self._context = AsyncContext()
         self._dealer = dealer = _configure(self._context.socket(zmq.DEALER))
         dealer.identity, dealer.reconnect_ivl = padded_identity(name), RECONNECT_MS
         dealer.curve_serverkey = server_public

@@ -27,6 +27,7 @@ from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import KEY_LENGTH, JoinKey, is_key
 from coterie.transport.control.messages import SERVER
 from coterie.transport.control.port_forwarder import LOOPBACK, name_of_identity, padded_identity
+from coterie.transport.control.shutdown import terminate
 from coterie.transport.data.relay_chunks import (
     ACK,
     HELLO,
@@ -324,7 +325,7 @@ class RelayServer(Mailbox):
         self._stop(self._thread)
         self._router.close(linger=LINGER_MS)
         self._authenticator.stop()
-        self._context.term()
+        terminate(self._context)
 
     def _serve(self) -> None:
         poller = zmq.Poller()
