@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import urllib.request
 
 import numpy as np
@@ -25,6 +26,7 @@ def make_run(runs):
     run = runs / "double"
     run.mkdir(parents=True)
     (runs.parent / "doubling.py").write_text(NETS)
+    sys.modules.pop("doubling", None)  # An earlier test may have imported its own copy.
     task = dict.fromkeys(("model", "train", "test"), "doubling:net")
     job = {"name": "double", "task": task, "optimizer": "torch.optim:SGD", "batch": 1}
     (run / "job.yaml").write_text(yaml.safe_dump({**job, "until": {"steps": 1}, "root": "../.."}))
