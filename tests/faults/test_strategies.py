@@ -71,7 +71,7 @@ class Run:
 
     def end(self) -> dict[str, Any]:
         """Interrupt the run and check what it leaves; its summary."""
-        self.await_event(0, kind="epoch")  # else there is nothing to prove
+        self.await_event(0, kind="epoch", data_epoch=1)  # else there is nothing to prove
         self.process.send_signal(signal.SIGINT)
         finished = self.desk.finish(self.process)
         assert finished.code == 130, finished.err
