@@ -69,6 +69,14 @@ def test_an_agent_that_has_returned_saves_the_plain_average(tmp_path):
 
 
 @long
+def test_an_agent_returns_during_an_accumulated_step(tmp_path):
+    trainer = {"limit_train_batches": 4, "max_epochs": 4}
+    runs = plain_run(tmp_path, kills=["1.1"], returns=True, return_after_s=3, trainer=trainer)
+    assert "no progress" not in runs.run_shared("--exact", num_agents=2, num_restarts=1)
+    assert_same_results(runs, "val_loss")
+
+
+@long
 @pytest.mark.parametrize("num_steps", [6, 7])
 def test_a_run_resumes(tmp_path, num_steps):
     runs = plain_run(tmp_path)

@@ -18,6 +18,8 @@ def build():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3))
     train, test = (TensorDataset(torch.randn(n, 4), torch.randint(3, (n,))) for n in (53, 23))
+    if any(Path().glob("killed *")):
+        time.sleep(options.get("return_after_s", 0))
     return model, train, test
 
 

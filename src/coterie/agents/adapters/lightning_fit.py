@@ -62,6 +62,7 @@ class LightningFit:
         self._step_numbers: Numbers = []  # before the first `training_step` of this step
         self.may_stop_alone = False  # whether the script sets `trainer.should_stop` itself
         self._num_trainers = 0
+        self._began_behind = False  # whether the others have already passed this step's batches
 
     def attach(self, me: GroupAgent, package: Any, trainer: Any) -> None:
         """Agree on the log folder of a new Trainer, and on the agent that sets it up."""
@@ -96,7 +97,8 @@ class LightningFit:
 
     def collect(self, topic: str, value: T) -> list[T]:
         """Return the values of all agents."""
-        return self.steps.collect(topic, value) if self.is_current else [value]
+        is_apart = not self.is_current or (self._began_behind and self.steps.is_open)
+        return [value] if is_apart else self.steps.collect(topic, value)
 
     def agree_on_stop(self) -> None:
         """Stop all agents if one has set `trainer.should_stop`, unless it is in a missed step."""
@@ -153,6 +155,7 @@ class LightningFit:
 
     def _begin_step(self, num_taken: int) -> bool:
         self._progress.begin_step(num_taken)
+        self._began_behind = self.steps.is_behind
         is_open = self.steps.begin_step()
         self._follow_run()
         return is_open

@@ -210,6 +210,8 @@ class SharedSteps:
         return self._is_writing or self.is_behind or self.loop.is_over or not self.loop.has_begun
 
     def _key(self, topic: str) -> str:
+        # A script that joins at this step has not made the calls between the last step and it.
+        topic = f"open {topic}" if self.is_open else topic
         self._num_agreed[topic] += 1
         return f"step {self.number} {topic} {self._num_agreed[topic]}"
 
