@@ -51,7 +51,6 @@ CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
 BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 2, 256
 NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
 NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
-STRATEGIES = ("auto", "chain(Timed(16), Reduce(), Outer(1.0))")
 PLAIN_ENV = os.environ | {
     "OMP_NUM_THREADS": "1",
     "MALLOC_MMAP_THRESHOLD_": str(LARGE_BLOCK_BYTES),
@@ -215,7 +214,7 @@ def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("cases", nargs="*", default=CASES)
     parser.add_argument("--turns", type=int, default=1)
-    parser.add_argument("--strategy", nargs="+", default=STRATEGIES)
+    parser.add_argument("--strategy", nargs="+", default=["auto"])
     parser.add_argument("--no-ddp", action="store_true", help="skip the runs with DDP")
     parser.add_argument("--keep", type=Path, help="keep the last run in this folder")
     args = parser.parse_args()
