@@ -1,7 +1,8 @@
 """Run the benchmarks whose figures the README shows, and draw its chart. Needs root.
 
-Coterie uses `auto`, and the other libraries run in the same run. The folder gets one result file
-for each benchmark, and the chart. Repeating the command runs only the benchmarks that are missing.
+The other libraries run in the same run. Coterie uses `auto`, except that all libraries use
+all-reduce when agents are killed. The folder gets one result file for each benchmark, and the
+chart. Repeating the command runs only the benchmarks that are missing.
 """
 
 from __future__ import annotations

@@ -282,12 +282,14 @@ def report(measured: Sequence[Row]) -> None:
     rows = []
     for row in outcomes:
         base = ddp.get((row["mbit"], row["seed"]), {})
+        total_s = row["seconds"] and row["seconds"] + row["before_s"]
         rows.append(
             {
                 **{key: row[key] for key in ("mbit", "setting", "seconds", "steps")},
                 "measuring, s": row["before_s"],
                 "MB": ratio(row["num_bytes"], 1e6),
                 "speed-up over DDP": ratio(base.get("seconds"), row["seconds"]),
+                "with measuring": ratio(base.get("seconds"), total_s),
                 "bytes saved, factor": ratio(base.get("num_bytes"), row["num_bytes"]),
                 "extrapolated": row["step_s"] is not None,
             }
