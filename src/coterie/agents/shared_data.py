@@ -132,7 +132,7 @@ class DataFeed:
         return [(each.store, rows) for each, rows in locate_batch(self._learner.task, indices)]
 
     def _observe(self, message: object) -> None:
-        """Start prefetching as soon as a lease arrives, and record an order to stop."""
+        """Prefetch samples once they are assigned to this agent, and remember a Stop message."""
         if isinstance(message, Stop):
             self._stop = message
         elif isinstance(message, Block) and self._learner and not self._learner.setup.user_loop:

@@ -49,7 +49,9 @@ def next_batch_size(num_left: int, share: int) -> int:
 
 
 def num_to_reserve(num_wanted: float, num_left: int, share: int) -> int:
-    """Round a reserve to whole batches, and include a remainder of less than one batch.
+    """Return how many samples an agent keeps to train on while an exchange is running.
+
+    It keeps whole batches, or all samples if less than one batch would remain.
 
     >>> num_to_reserve(20.0, 100, share=8), num_to_reserve(20.0, 21, share=8)
     (16, 21)

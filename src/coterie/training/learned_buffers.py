@@ -66,7 +66,7 @@ class LearnedBuffers:
         self._norms_B = self._measure()
 
     def copies(self) -> list[Tensor]:
-        """Return copies of the learned buffers."""
+        """Return copies of the buffers that training changes, such as BatchNorm statistics."""
         return [self._tensor(index).detach().clone() for index in self.learned]
 
     def keep_committed(self, indices: Collection[int] | None) -> None:

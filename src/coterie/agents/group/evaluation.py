@@ -93,7 +93,7 @@ def _combine(member: GroupMember, outputs: list[Any]) -> dict[str, float]:
 
 
 def _digest(model: nn.Module) -> int | None:
-    """Hash the tensors and numbers that a model holds, or return None if it has other state."""
+    """Hash a model's tensors and numbers. Return None for extra state or non-dense tensors."""
     if any(type(each).get_extra_state is not nn.Module.get_extra_state for each in model.modules()):
         return None
     attributes = [item for module in model.modules() for item in sorted(vars(module).items())]

@@ -132,7 +132,7 @@ class _Trial:
         return self._warm_up_s
 
     def predict(self, check_s: float) -> StepTimes | None:
-        """Predict a slow language model's time for an example from that of the matrix products.
+        """Estimate a language model's time per example from its size and the device's speed.
 
         This holds for float32 on a CPU. Such small products would leave most of a GPU idle.
         """

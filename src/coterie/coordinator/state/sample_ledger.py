@@ -354,7 +354,7 @@ class SampleLedger:
         self.finalize()
 
     def finalize(self, last_round: int | None = None) -> None:
-        """Make the committed rounds final, up to `last_round` if it is given."""
+        """Mark all committed rounds, or those up to `last_round`, as safe from a rollback."""
         self._finalize_before(before=self.next_round if last_round is None else last_round + 1)
 
     # -- events -----------------------------------------------------------------------------------

@@ -222,7 +222,7 @@ class Uploads:
         return {piece_id for request in requests for piece_id in request.ids}
 
     def _plan(self) -> set[PieceId]:
-        """Queue the unrequested pieces of each agent, the rarest first, and return all of them."""
+        """Queue and return the pieces still to request. Those that few agents have come first."""
         wanted = {each for upload in self.open for each in upload.missing} - self._requested()
         holders = defaultdict[PieceId, set[str]](set)
         queues = defaultdict[str, list[tuple[Upload, int]]](list)

@@ -141,7 +141,7 @@ def _become(request: _Request, initial_environment: Mapping[str, str]) -> None:
 
 
 def _change_environment(initial: Mapping[str, str], wanted: Mapping[str, str]) -> None:
-    """Apply the client's changes, and keep those that the imports have made."""
+    """Set the requested environment variables, and keep those that imported libraries set."""
     for name in initial.keys() | wanted.keys():
         if wanted.get(name) in (initial.get(name), os.environ.get(name)):
             continue

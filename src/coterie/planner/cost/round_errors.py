@@ -106,7 +106,7 @@ class PredictionErrors:
         return sum(seconds for *_, seconds in work) / expected_s if work else 1.0
 
     def add(self, kind: str, ratio: float) -> None:
-        """Add the ratio of an interval's duration to its uncorrected prediction."""
+        """Record the measured time of recent rounds, divided by their uncorrected prediction."""
         self._ratios[kind].append(ratio)
 
     @property
