@@ -79,6 +79,8 @@ def test_each_sample_is_learned_once_although_an_agent_is_killed(
 
 def test_the_example_ends_where_its_loop_does(desk: Any) -> None:
     words = ("--agents", 2, "--strategy", "local-sgd(4)", "--name", "small")
+    # After a replan, neither plan would have enough of the six rounds for an outcome.
+    words += ("--set", "deterministic=true")
     finished = desk.run("run", *words, "--runs", desk.runs, "--json", EXAMPLE, "--epochs", 2)
     assert finished.code == 0, finished.err
     assert finished.answer["epochs"] == 2
