@@ -213,7 +213,7 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
     strategy = run.planning.strategy
     if strategy is not None and not strategy.exchange.has_consensus:
         # Members that did not need this contribution count the round as complete.
-        run.progress.ledger.skip_member(message.round, name)
+        run.progress.skip_member(message.round, name)
     if message.num_in_a_row >= MAX_SKIPPED_ROUNDS:
         reason = f"{message.num_in_a_row} rounds in a row: {message.reason}"
         run.outbox.send(name, messages.Stop(reason=reason, at_once=True))
@@ -233,10 +233,7 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     if name in membership.members and membership.members[name].is_outdated:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
-    num_free = progress.ledger.num_free
     progress.commit_reports([report])
-    if report.trained is not None and progress.ledger.num_free > num_free:
-        run.results.partial_checkpoint = None  # It would count the returned samples as trained.
     log_final(run)  # must come first, since the report belongs to the current epoch
     record_fluctuation(run, name, report)
     record_report(run, name, report)

@@ -240,6 +240,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         run.is_save_requested = False
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
     meta = checkpoint_meta(run, after_round)
+    run.progress.checkpoint_ledger = run.progress.ledger.copy()
     run.results.partial_checkpoint = PartialCheckpoint(
         len(group.members) + 1,
         meta,
@@ -274,13 +275,8 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     ready = (member.ready for member in run.membership.members.values() if member.ready)
     return {
         "round": after_round,
-        "num_steps": ledger.num_issued_steps,
-        # An epoch whose samples are all issued is complete by the time this state is reached.
-        "num_epochs": ledger.num_epochs + sum(not free for free in ledger.free.values()),
-        "num_train": ledger.num_train,
+        **ledger.to_checkpoint(),
         "order_digest": next((each.order_digest for each in ready), None),
-        "free": {str(epoch): [list(span) for span in free] for epoch, free in ledger.free.items()},
-        "in_parts": sorted(ledger.partitioned_epochs),
         "layout": describe_layout(layout),
         "strategy": repr(run.planning.strategy),
         "members": list(run.membership.group.members),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from coterie.coordinator.rounds.frozen_weights import FROZEN_TICKET, completed
-from coterie.coordinator.rounds.schedule import missing_reports
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.uploads import Upload
@@ -162,14 +161,18 @@ def _accept(run: Run, name: str, message: StateChunk | FileOffer, data: FileData
     elif partial is not None:
         partial.files[message.file] = data
         if partial.is_complete:
+            # Since the request, rounds may have returned samples that nobody trained on.
+            partial.meta = {**partial.meta, **run.progress.checkpoint_ledger.to_checkpoint()}
             results.complete_checkpoint(run.outbox, run.now_s)
             _log_saved_rounds(run)
 
 
 def _log_saved_rounds(run: Run) -> None:
     """Log the rounds of the newest checkpoint now, because a run that resumes from it cannot."""
-    saved_round = run.results.last_saved_round
-    # With a server, some agents may not hold these rounds, so a failure could still undo them.
-    if not (run.membership.server.is_used or missing_reports(run, saved_round)):
+    saved_round, group = run.results.last_saved_round, run.membership.group
+    # A failure can undo a synchronous round until every agent holds it, even a late one.
+    holders = group.members if run.membership.server.is_used else run.progress.last_cohort
+    rounds = (run.progress.reported_rounds.get(name, 0) for name in holders)
+    if group.is_asynchronous or all(number >= saved_round for number in rounds):
         run.progress.ledger.finalize(saved_round)
         log_final(run)

@@ -28,6 +28,8 @@ class TrainingProgress:
 
     def __init__(self, strategy: str) -> None:
         self.ledger = SampleLedger(num_train=0)
+        # A copy without the rounds that were issued after the newest request for a checkpoint.
+        self.checkpoint_ledger = SampleLedger(num_train=0)
         self.issued_strategy = strategy  # the strategy of the newest block
         self.reported_rounds: dict[str, int] = {}  # the newest one, by member
         self.last_cohort: tuple[str, ...] = ()  # the members of the newest reported round
@@ -56,15 +58,13 @@ class TrainingProgress:
     def commit_reports(self, reports: Iterable[RoundReport]) -> None:
         """Commit the issued rounds that agents have reported."""
         for report in reports:
-            reported = range(report.first_round, report.last_round + 1)
-            for number in sorted(n for n in self.ledger.issued if n in reported):
-                if self.ledger.issued[number].timed is None:
-                    self.ledger.commit(number, report.cohort)
-                elif report.trained is not None:
-                    try:
-                        self.ledger.commit_timed(number, report.trained)
-                    except ValueError as error:
-                        raise BadMessage(f"a report is invalid, because {error}") from error
+            _commit_report(self.ledger, report)
+            _commit_report(self.checkpoint_ledger, report)
+
+    def skip_member(self, number: int, member: str) -> None:
+        """Free the samples of an agent that has skipped a round."""
+        self.ledger.skip_member(number, member)
+        self.checkpoint_ledger.skip_member(number, member)
 
     def add_loss(self, loss: float, num_samples: int, last_round: int) -> None:
         """Add the mean loss of some samples, which were trained up to a round."""
@@ -75,6 +75,7 @@ class TrainingProgress:
     def begin_recovery(self, usual_round_s: float) -> None:
         """Start to collect the pauses of a recovery, which may have interrupted a round."""
         self.recovery_pauses.append({})
+        self.checkpoint_ledger = SampleLedger(num_train=0)  # Its rounds may be issued again.
         self.interrupted_round_s = 0.0 if self.ledger.is_idle else usual_round_s
 
     def add_recovery_pause(self, name: str, since_s: float, now_s: float, work_s: float) -> float:
@@ -100,6 +101,18 @@ class TrainingProgress:
             self.loss_sum, self.num_loss_samples = 0.0, 0
             self.num_ended_epochs = data_epoch + 1
         return self.epoch_loss
+
+
+def _commit_report(ledger: SampleLedger, report: RoundReport) -> None:
+    reported = range(report.first_round, report.last_round + 1)
+    for number in sorted(n for n in ledger.issued if n in reported):
+        if ledger.issued[number].timed is None:
+            ledger.commit(number, report.cohort)
+        elif report.trained is not None:
+            try:
+                ledger.commit_timed(number, report.trained)
+            except ValueError as error:
+                raise BadMessage(f"a report is invalid, because {error}") from error
 
 
 class RunResults:

@@ -6,6 +6,7 @@ because the only agent that has committed it may fail before the others do.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -134,11 +135,6 @@ class SampleLedger:
     def is_idle(self) -> bool:
         """Whether every issued round is committed."""
         return not self.issued
-
-    @property
-    def num_free(self) -> int:
-        """The number of samples that are not leased, in the epochs that have begun."""
-        return sum(map(count_positions, self.free.values()))
 
     @property
     def num_issued_steps(self) -> int:
@@ -384,6 +380,22 @@ class SampleLedger:
             issued=dict(map(_entry_to_round, event["issued"])),
             provisional=dict(map(_entry_to_round, event["provisional"])),
         )
+
+    def copy(self) -> SampleLedger:
+        """Return an independent ledger with the same samples and rounds."""
+        return SampleLedger(**{name: copy.copy(value) for name, value in vars(self).items()})
+
+    def to_checkpoint(self) -> dict[str, Any]:
+        """Describe the state after all issued rounds, for the metadata of a checkpoint."""
+        free = self.free.items()
+        return {
+            "num_steps": self.num_issued_steps,
+            # An epoch whose samples are all issued is complete by the time this state is reached.
+            "num_epochs": self.num_epochs + sum(not spans for _, spans in free),
+            "num_train": self.num_train,
+            "free": {str(epoch): [list(span) for span in spans] for epoch, spans in free},
+            "in_parts": sorted(self.partitioned_epochs),
+        }
 
     @classmethod
     def from_checkpoint(cls, meta: Mapping[str, Any], num_train: int) -> SampleLedger:
