@@ -61,8 +61,23 @@ class Shifted(nn.Identity):
         return inputs - self.shift
 
 
-def test_outputs_of_a_model_with_other_attributes_are_not_used():
-    assert len(evaluations(first=Shifted)) == 2
+class ShiftedByList(nn.Identity):
+    def forward(self, inputs):
+        if self.training:
+            self.state = {"shifts": [inputs.mean()]}
+        return inputs - self.state["shifts"][0]
+
+
+class ShiftedByObject(nn.Identity):
+    def forward(self, inputs):
+        if self.training:
+            self.state = SimpleNamespace(shift=inputs.mean(0).numpy())
+        return inputs - torch.from_numpy(self.state.shift)
+
+
+@pytest.mark.parametrize("first", [Shifted, ShiftedByList, ShiftedByObject])
+def test_outputs_of_a_model_with_other_attributes_are_not_used(first):
+    assert len(evaluations(first=first)) == 2
 
 
 def test_outputs_that_cannot_be_sent_are_computed_by_the_first_agent():

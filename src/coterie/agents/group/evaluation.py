@@ -7,23 +7,21 @@ first agent evaluates a helper's batches itself if the helper failed or has a di
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain
-from numbers import Number
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.machine.torch_internals import tree_leaves
 from coterie.tasks.base import DivisibleTask
 from coterie.tasks.samples import eval_mode
-from coterie.training.serialization import bytes_of, pack_state, unpack_state
+from coterie.training.model_digest import model_digest
+from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import Evaluate, ScoreBatchInfo
 
 Evaluation = tuple[dict[str, float], ScoreBatchInfo | None]
@@ -77,7 +75,7 @@ def _part(member: GroupMember, bounds: tuple[int, ...]) -> tuple[int | None, lis
     task, model = member.learner.task, member.learner.model
     assert isinstance(task, DivisibleTask)
     with _global_model(member), eval_mode(model):
-        return _digest(model), [output for _, output in task.score_batches(model, bounds)]
+        return model_digest(model), [output for _, output in task.score_batches(model, bounds)]
 
 
 def _packed_part(member: GroupMember, bounds: tuple[int, ...]) -> bytes:
@@ -90,22 +88,6 @@ def _combine(member: GroupMember, outputs: list[Any]) -> dict[str, float]:
     assert isinstance(member.learner.task, DivisibleTask)
     with torch.no_grad():
         return member.learner.task.combine_scores(outputs)
-
-
-def _digest(model: nn.Module) -> int | None:
-    """Hash a model's tensors and numbers. Return None for extra state or non-dense tensors."""
-    if any(type(each).get_extra_state is not nn.Module.get_extra_state for each in model.modules()):
-        return None
-    attributes = [item for module in model.modules() for item in sorted(vars(module).items())]
-    numbers = [(name, value) for name, value in attributes if isinstance(value, Number)]
-    tensors = [(name, value) for name, value in attributes if isinstance(value, Tensor)]
-    digest = zlib.crc32(repr(numbers).encode())
-    for name, values in chain(model.named_parameters(), model.named_buffers(), tensors):
-        if values.layout != torch.strided or values.is_quantized or values.is_meta:
-            return None
-        if values.numel() and not name.endswith("num_batches_tracked"):  # unused in evaluation
-            digest = zlib.crc32(bytes_of(values), digest)
-    return digest
 
 
 @contextmanager

@@ -1,0 +1,79 @@
+"""Hashes the numbers that a model holds, so that agents can check that their models are equal."""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Iterator, Mapping
+from inspect import isclass, ismodule, isroutine
+from numbers import Number
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from coterie.training.serialization import bytes_of
+
+MAX_OBJECTS = 200_000  # A model may refer to a whole dataset.
+MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+
+
+def model_digest(model: nn.Module) -> int | None:
+    """Hash a model's tensors, arrays and numbers, including those inside its attributes.
+
+    Returns None if the model has extra state, tensors that are not dense, or too many objects.
+
+    >>> model = nn.Linear(2, 2)
+    >>> before, model.scales = model_digest(model), [0.5]
+    >>> model_digest(model) == before
+    False
+    """
+    digest = 0
+    for num_seen, value in enumerate(_reachable(model)):
+        if num_seen == MAX_OBJECTS or _is_opaque(value):
+            return None
+        if isinstance(value, Number):
+            digest = zlib.crc32(f"{value!r},".encode(), digest)
+        elif isinstance(value, np.ndarray):
+            digest = zlib.crc32(value.tobytes(), digest)
+        elif isinstance(value, Tensor) and value.numel():
+            digest = zlib.crc32(bytes_of(value), digest)
+    return digest
+
+
+def _is_opaque(value: object) -> bool:
+    if isinstance(value, nn.Module):
+        return type(value).get_extra_state is not nn.Module.get_extra_state
+    if isinstance(value, Tensor):
+        is_dense = value.layout == torch.strided and not (value.is_quantized or value.is_meta)
+        return not is_dense or nn.parameter.is_lazy(value)
+    return isinstance(value, np.memmap)
+
+
+def _reachable(root: object) -> Iterator[object]:
+    pending, seen = [root], dict[int, object]()
+    while pending:
+        value = pending.pop()
+        if isinstance(value, Number):
+            yield value
+        elif id(value) not in seen:
+            seen[id(value)] = value
+            yield value
+            pending += _parts(value)
+
+
+def _parts(value: object) -> list[object]:
+    if isinstance(value, dict):
+        return [*dict.values(value)]
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return [*value]
+    if isinstance(value, Tensor) or isclass(value) or ismodule(value) or isroutine(value):
+        return []
+    attributes: Mapping[str, object] = getattr(value, "__dict__", {})
+    parts = [attributes[name] for name in sorted(attributes.keys() - MODULE_ATTRIBUTES)]
+    if not isinstance(value, nn.Module):
+        return parts
+    buffers = dict(value.named_buffers(recurse=False))
+    if type(value).__module__.startswith("torch."):
+        buffers.pop("num_batches_tracked", None)  # PyTorch's layers use it only in training.
+    return [*parts, *value.children(), *value.parameters(recurse=False), *buffers.values()]
