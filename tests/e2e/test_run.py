@@ -123,3 +123,31 @@ def test_an_unseeded_script_saves_the_trained_weights_whichever_agents_auto_uses
     final = load_file(desk.runs / "small" / "checkpoints" / "step-10" / "model.safetensors")
     for path in {desk.folder / "model.pt", *desk.folder.glob("agent-*.pt")}:
         torch.testing.assert_close(dict(torch.load(path)), final)
+
+
+BACKGROUND_SAVES = """
+import atexit, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+
+class Wrapper(torch.nn.Sequential):
+    pass
+
+def save(name):
+    time.sleep(0.5)
+    torch.save(Wrapper(model), f"{name}.late")
+
+if me.is_first:
+    threading.Thread(target=save, args=["thread"]).start()
+    pool = ThreadPoolExecutor()
+    pool.submit(save, "pool")
+    atexit.register(save, "atexit")
+"""
+
+
+@pytest.mark.parametrize("end", ["", pytest.param("sys.exit()", marks=pytest.mark.long)])
+def test_the_threads_and_exit_handlers_of_a_script_finish_saving(desk, end):
+    (desk.folder / "small.py").write_text(SAVING_SCRIPT + BACKGROUND_SAVES + end)
+    finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "small.py")
+    assert finished.code == 0, finished.err
+    saved = {path.stem for path in desk.folder.glob("*.late") if b"Wrapper" in path.read_bytes()}
+    assert saved == {"thread", "pool", "atexit"}

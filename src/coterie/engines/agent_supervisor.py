@@ -57,6 +57,10 @@ class AgentSupervisor(ABC):
         """Return the agents known to have used CPU time since the last call."""
         return set()
 
+    def running_agents(self) -> set[str]:
+        """Return the agents whose processes still run and will exit by themselves after the run."""
+        return set()
+
     def apply_throttle(self, name: str) -> None:  # noqa: B027
         """Slow an agent down to the speed that the job asks for, if it asks for one."""
 

@@ -10,7 +10,9 @@ import gc
 import math
 import os
 import random
+import select
 import signal
+import socket
 import sys
 import time
 from collections.abc import Iterable, Sequence
@@ -30,6 +32,7 @@ from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
+from coterie.coordinator.state.run_state import Run
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.fork_client import ForkServer
@@ -38,6 +41,7 @@ from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
+from coterie.launch.script_exits import ScriptExitWait
 from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
@@ -140,7 +144,21 @@ class CoordinatorProcess:
                     self._flush()
                     self._update_backup()
                 self._finish_backup()
+                self._await_script_exits(wakeup_socket)
             return self._finish()
+
+    def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
+        """Let the scripts that hold the final weights finish saving in the background."""
+        run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
+        while isinstance(run, Run) and run.job.script and run.is_ending and not run.failure:
+            running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
+            self._recorder.poll_requests()
+            is_stopped = self._recorder.is_interrupted or not run.progress.script_end_reason
+            if wait.is_over(running, is_stopped, time.monotonic()):
+                return
+            mark_alive()
+            select.select([wakeup_socket], [], [], TICK_S)
+            drain(wakeup_socket)
 
     def _offer_files(self) -> None:
         models = ModelProvider(self._broker, ModelOffer.of(self.job))

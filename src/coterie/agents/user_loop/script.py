@@ -5,9 +5,10 @@ from __future__ import annotations
 import runpy
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from traceback import walk_tb
 
 from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
@@ -104,10 +105,19 @@ def _execute_script(job: Job, agent: GroupAgent) -> None:
             repeatable(job.deterministic),
             adapters_installed(agent, path, job.num_ranks),
         ):
-            runpy.run_path(str(path), run_name="__main__")
+            _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
     except SystemExit as end:
         if end.code or not agent.has_begun():
             raise
+        for frame, _ in walk_tb(end.__traceback__):
+            _keep_picklable(frame.f_globals)
+
+
+def _keep_picklable(script_globals: Mapping[str, object]) -> None:
+    """Keep the script's classes in `__main__`, where its threads look for them to save a model."""
+    for name, value in [*script_globals.items()]:
+        if isinstance(value, type) and value.__module__ == "__main__":
+            setattr(sys.modules["__main__"], name, value)
 
 
 @contextmanager

@@ -188,6 +188,9 @@ class LocalAgents(AgentSupervisor):
         active_pids = set(filter(self.activity.has_computed, set(pids.values())))
         return {name for name, pid in pids.items() if pid in active_pids}
 
+    def running_agents(self) -> set[str]:
+        return {name for name, process in self.processes.items() if process.popen.poll() is None}
+
     def kill(self, name: str) -> None:
         if name in self.processes:
             self.processes[name].popen.kill()

@@ -1,0 +1,38 @@
+"""Decides how long a run waits for the threads and exit handlers of scripts that have ended."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from coterie.planner.listing import format_names
+from coterie.runs.events import Log, RunWarning
+
+NOTICE_AFTER_S = 10.0
+STOPPED_TIMEOUT_S = 30.0
+
+
+@dataclass
+class ScriptExitWait:
+    """Waits as long as Python would, unless the run was stopped.
+
+    A stopped script may never have reached the line that ends its threads.
+    """
+
+    log: Log
+    began_s: float
+    has_notified: bool = False
+
+    def is_over(self, running: Sequence[str], is_stopped: bool, now_s: float) -> bool:
+        """Return whether to stop waiting for these agents, and warn about a long wait."""
+        if not running:
+            return True
+        what = f"the threads and exit handlers of the script on {format_names(running)}"
+        if is_stopped and now_s - self.began_s >= STOPPED_TIMEOUT_S:
+            text = f"The run has ended {what}. Files that they were writing may be incomplete."
+            self.log(RunWarning(text=text))
+            return True
+        if not self.has_notified and now_s - self.began_s >= NOTICE_AFTER_S:
+            self.has_notified = True
+            self.log(RunWarning(text=f"Waiting for {what}. Press Ctrl-C twice to end them."))
+        return False
