@@ -19,10 +19,12 @@ PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
 .PHONY: test-simulations libraries check lint types arrows doctests fmt clean
-.PHONY: bench bench-ray
+.PHONY: setup bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
+
+setup: $(READY)
 
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes" \
