@@ -12,10 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.torch_internals import uncompiled
 from coterie.training.serialization import bytes_of
 
 MAX_OBJECTS = 200_000  # A model may refer to a whole dataset.
-MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+# A `GenerationConfig` of transformers stores a hash that differs between processes.
+IGNORED_ATTRIBUTES = frozenset({*vars(nn.Module()), "_original_object_hash"})
 
 
 def model_digest(model: nn.Module) -> int | None:
@@ -63,6 +65,8 @@ def _reachable(root: object) -> Iterator[object]:
 
 
 def _parts(value: object) -> list[object]:
+    if isinstance(value, nn.Module) and uncompiled(value) is not value:
+        return [uncompiled(value)]  # The wrapper holds memory addresses.
     if isinstance(value, dict):
         return [*dict.values(value)]
     if isinstance(value, list | tuple | set | frozenset | deque):
@@ -70,7 +74,7 @@ def _parts(value: object) -> list[object]:
     if isinstance(value, Tensor) or isclass(value) or ismodule(value) or isroutine(value):
         return []
     attributes: Mapping[str, object] = getattr(value, "__dict__", {})
-    parts = [attributes[name] for name in sorted(attributes.keys() - MODULE_ATTRIBUTES)]
+    parts = [attributes[name] for name in sorted(attributes.keys() - IGNORED_ATTRIBUTES)]
     if not isinstance(value, nn.Module):
         return parts
     buffers = dict(value.named_buffers(recurse=False))
