@@ -27,6 +27,7 @@ from coterie.machine.throttle import can_throttle
 WHY = why_unshaped() or ("" if can_throttle() else "no control groups can be written")
 real = pytest.mark.skipif(bool(WHY), reason=f"no hosts can be made here: {WHY}")
 processes = pytest.mark.processes
+needs_idle_cores = pytest.mark.long  # CI runs other checks beside the tests with processes.
 
 DEADLINE_S = 10.0
 SILENCE_S = 0.2  # forty times the pause between two datagrams
@@ -152,6 +153,7 @@ def test_a_slot_has_one_owner_at_a_time() -> None:
 
 @real
 @processes
+@needs_idle_cores
 def test_links_and_shares_are_enforced(bed: Bed) -> None:
     before = bed.bytes()
     await_value(lambda: measure_links(bed, seconds=0.8), {"a": near(20, 20), "b": near(5, 5)})
@@ -184,6 +186,7 @@ def test_a_program_runs_inside_its_host(bed: Bed) -> None:
 
 @real
 @processes
+@needs_idle_cores
 def test_changes_apply_to_running_programs(bed: Bed) -> None:
     bed.change("a", mbit=40)
     bed.change("b", cores=0.4)
