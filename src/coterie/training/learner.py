@@ -43,6 +43,7 @@ from coterie.training.optimizer_state import (
     needs_closure,
     optimizer_state,
     step_after_epoch,
+    step_with_closure,
 )
 from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
@@ -240,7 +241,7 @@ class ModelLearner:
 
         with self.random_state:
             for batch in self._batches(indices):
-                self.optimizer.step(functools.partial(closure, batch))
+                step_with_closure(self.optimizer, functools.partial(closure, batch))
         self._add_stated_weight()
         if is_counted:
             self.count_step()

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dis
+import functools
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from coterie.errors import CheckpointError
+from coterie.errors import CheckpointError, JobError
 from coterie.tasks.hooks import Progress
 
 COUNTS = ("num_steps", "data_epoch", "num_epoch_steps")
@@ -45,6 +47,39 @@ def load_optimizer_state(
         scheduler.load_state_dict(state["scheduler"])
     for name in COUNTS:
         setattr(progress, name, state.get(name, 0))  # older checkpoints lack the last one
+
+
+@functools.lru_cache(maxsize=64)
+def ignores_closure(kind: type[Optimizer]) -> bool:
+    """Return whether an optimizer's `step` never reads an argument, so it cannot call a closure."""
+    code = getattr(inspect.unwrap(kind.step), "__code__", None)
+    if code is None or code.co_flags & inspect.CO_VARARGS:
+        return False
+    operands = (instruction.argval for instruction in dis.get_instructions(code))
+    # Since Python 3.13, one instruction can load two variables.
+    names = [name for each in operands for name in (each if isinstance(each, tuple) else [each])]
+    return code.co_argcount < 2 or code.co_varnames[1] not in names
+
+
+def step_with_closure(optimizer: Optimizer, closure: Callable[[], float]) -> None:
+    """Take a step on the gradient that `closure` computes, or raise JobError if it is not used."""
+    losses: list[float] = []
+
+    def compute() -> float:
+        losses.append(closure())
+        return losses[-1]
+
+    kind: type = type(optimizer)
+    if ignores_closure(kind) and not needs_closure(optimizer):
+        compute()
+        optimizer.step()
+    else:
+        optimizer.step(compute)
+    if not losses:
+        raise JobError(
+            f"{kind.__name__}.step did not call its closure, so no gradient was computed. Call "
+            "the closure at the start of `step`, as PyTorch's optimizers do."
+        )
 
 
 def needs_closure(optimizer: Optimizer) -> bool:
