@@ -524,3 +524,10 @@ def test_shares_are_computed_again_only_if_they_do_not_fit_beside_a_strategy(mon
     choose(mesh(devices, 1e7))
     assert ("d0", "d1", "d2") in cut
     assert len(cut) == len(set(cut))
+
+
+@pytest.mark.parametrize("text", ["parameter-server(2)", "median(4)"])
+def test_slow_devices_get_samples_if_the_strategy_needs_them(text):
+    devices = [Device(f"d{at}", 0.01 * 2**at, 1e-6, 10_000) for at in range(3)]
+    chosen = decide(mesh(devices, 1e9), SMALL, 1, "start", [parse(text)]).chosen
+    assert len(chosen.shares) >= parse(text).min_members

@@ -186,9 +186,9 @@ def _price_all(
 
     Strategies with the same rule for shares and the same memory reuse one cohort.
     """
-    cohorts: dict[tuple[bool, bool, int], tuple[Cohort, Refusal | None]] = {}
+    cohorts: dict[tuple[bool, bool, int, int], tuple[Cohort, Refusal | None]] = {}
     for each in profiles:
-        rule = each.has_dynamic_steps, are_shares_even(world, each.strategy)
+        rule = each.has_dynamic_steps, are_shares_even(world, each.strategy), each.min_members
         key = (*rule, displaced_bytes(world, each))
         if (*rule, 0) not in cohorts:
             cohorts[*rule, 0] = _unconstrained_cohort(world, each), None

@@ -195,7 +195,8 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
     share = dynamic_step_shares if strategy.has_dynamic_steps else exact_shares
     shares = share(world.batch, world.devices)
-    return shares_with_all(shares, world.devices) if world.use_all else shares
+    needs_all = world.use_all or sum(map(bool, shares.values())) < strategy.min_members
+    return shares_with_all(shares, world.devices) if needs_all else shares
 
 
 def predict_equal_shares(world: World, layout: Layout, strategy: Strategy) -> Option:
