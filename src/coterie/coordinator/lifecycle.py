@@ -230,6 +230,9 @@ def _is_scored(run: Run) -> bool:
     """Return whether the last round was evaluated. Scripts evaluate by themselves."""
     results = run.results
     scored_round = results.scores.round if results.scores and not results.has_lost_best else -1
+    has_trained_since = results.num_scored_samples not in (None, run.progress.ledger.num_samples)
+    if run.planning.is_asynchronous and has_trained_since:
+        return False  # A round with a lower number may have been committed later.
     return run.job.script is not None or scored_round >= run.progress.ledger.committed
 
 

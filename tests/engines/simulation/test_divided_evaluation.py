@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -106,3 +107,16 @@ def test_a_joined_agent_has_no_part_in_the_metrics_while_an_own_agent_trains(mon
     monkeypatch.setattr(Supervised, "score_batches", record)
     assert {event["member"] for event in evaluations()} == {"b"}
     assert len(models) == 1
+
+
+@pytest.mark.parametrize("until", [{"epochs": 2}, {"steps": 24}])
+@pytest.mark.parametrize("strategy", ["streaming-diloco(8)", "asynchronous(2)", "gossip(2)"])
+def test_the_last_metrics_are_those_of_the_last_checkpoint(strategy, until):
+    model, pairs = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3)), TensorDataset(INPUTS, TARGETS)
+    given = job(strategy=strategy, batch=24, until=until, agents={"use_all": True})
+    slow_first = [Fault("a", 0.0, kind="slow", factor=8.0)]
+    task = Supervised("t", model, pairs, pairs)
+    result = simulate(given, setup(task=task), world("ab"), slow_first)
+    model.load_state_dict(load(bytes(result.checkpoints[-1].files["model.safetensors"])))
+    loss = nn.functional.cross_entropy(model.eval()(INPUTS), TARGETS).item()
+    assert result.summary["metrics"]["test_loss"] == pytest.approx(loss)

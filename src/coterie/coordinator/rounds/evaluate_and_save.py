@@ -146,7 +146,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
     if run.membership.is_aborted or not run.membership.group.members:
         return
     rounds_wait = None if run.planning.is_asynchronous else request_reports(run)
-    scores_wait = _request_scores(run)
+    scores_wait, num_samples = _request_scores(run), run.progress.ledger.num_samples
     is_done = scores_wait.condition
     if rounds_wait is not None:
         yield rounds_wait
@@ -160,7 +160,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
         yield keep_members_busy(run, is_done)
     yield scores_wait
     if not run.membership.is_aborted:
-        run.results.last_scored_s = run.now_s
+        run.results.last_scored_s, run.results.num_scored_samples = run.now_s, num_samples
         run.results.last_scored_epoch = run.progress.ledger.num_whole_epochs_learned
 
 
@@ -168,18 +168,19 @@ def _request_scores(run: Run) -> Wait:
     """Request an evaluation after the issued rounds, and return the wait for it."""
     world = run.world.subset(tuple(filter(run.speaks_for_all, run.membership.group.members)))
     fastest = min(world.devices, key=lambda d: (d.per_sample_s, d.name)).name
+    evaluator = min(d.name for d in world.devices) if run.job.deterministic else fastest
     results, old_scores = run.results, run.results.scores
     # Rounds of asynchronous members cannot be compared.
     min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
-        bounds=_divide_evaluation(run, world, fastest),
+        bounds=_divide_evaluation(run, world, evaluator),
         holds_best=can_best_wait(run),
         held_frozen=results.held_frozen,
-        chunk_bytes=chunk_sizes_bytes(run, [fastest])[fastest],
+        chunk_bytes=chunk_sizes_bytes(run, [evaluator])[evaluator],
     )
-    evaluators = list(order.bounds) or [fastest]
+    evaluators = list(order.bounds) or [evaluator]
     for name in evaluators:
         run.outbox.send(name, order)
 
@@ -239,7 +240,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         run.results.last_saved_s, run.results.has_shrunk_since_save = run.now_s, False
         run.is_save_requested = False
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
-    meta = checkpoint_meta(run, after_round)
+    meta, sender = checkpoint_meta(run, after_round), _model_sender(run)
     run.progress.checkpoint_ledger = run.progress.ledger.copy()
     run.results.partial_checkpoint = PartialCheckpoint(
         len(group.members) + 1,
@@ -247,16 +248,17 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         is_standby=is_standby,
         began_s=run.now_s,
         group_version=group.version,
+        model_sender=sender,
     )
     next_epoch = run.progress.ledger.next_epoch if is_final and run.job.script is None else None
     chunk_bytes = chunk_sizes_bytes(run, group.members)
     # Every state contains the trained weights, but not the frozen ones.
-    helpers = weights_helpers(run, group.members[0]) if lacking_frozen_bytes(run) else []
-    for rank, name in enumerate(group.members):
+    helpers = weights_helpers(run, sender) if lacking_frozen_bytes(run) else []
+    for name in group.members:
         request = messages.SendState(
             group_version=group.version,
             ticket=after_round,
-            includes_model=rank == 0,
+            includes_model=name == sender,
             offers_weights=name in helpers,
             lists_pieces=not all(map(run.is_local, group.members)),
             next_epoch=next_epoch,
@@ -266,6 +268,12 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             chunk_bytes=chunk_bytes[name],
         )
         run.outbox.send(name, request)
+
+
+def _model_sender(run: Run) -> str:
+    """Prefer the agent whose model was evaluated, since the others may have different buffers."""
+    members, evaluator = run.membership.group.members, run.results.evaluator
+    return evaluator if evaluator in members and run.speaks_for_all(evaluator) else members[0]
 
 
 def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
@@ -352,7 +360,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
         return
     results = run.results
     results.undivided_scores = scores if scores.batches else results.undivided_scores
-    results.scores, results.has_lost_best = scores, False
+    results.scores, results.evaluator, results.has_lost_best = scores, name, False
     if not run.planning.is_asynchronous:
         run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})

@@ -114,7 +114,7 @@ def _check_owner(run: Run, name: str, message: StateChunk | FileOffer) -> None:
         return
     members, stem = partial.meta["members"], message.file.removesuffix(".safetensors")
     is_own_state = stem == f"state/{name}" and name in members
-    if not (is_own_state or (stem == "model" and name == members[0])):
+    if not (is_own_state or (stem == "model" and name == partial.model_sender)):
         raise BadMessage(f"{name} sent a checkpoint file that is not its own: {message.file!r:.80}")
 
 

@@ -120,6 +120,8 @@ class RunResults:
 
     def __init__(self) -> None:
         self.scores: Scores | None = None
+        self.evaluator = ""  # the agent that computed them
+        self.num_scored_samples: int | None = None  # those trained when they were requested
         self.undivided_scores: Scores | None = None  # the last ones that describe their batches
         self.last_scored_s, self.last_scored_epoch = 0.0, 0
         self.partial_checkpoint: PartialCheckpoint | None = None
@@ -178,8 +180,7 @@ class RunResults:
     def missing_members(self) -> list[str]:
         """The agents whose checkpoint files or best weights have not arrived."""
         if (partial := self.partial_checkpoint) is not None:
-            # The first agent also sends the model.
-            return partial.missing_members or partial.meta["members"][:1]
+            return partial.missing_members or [partial.model_sender]
         names = {each.agent for each in self.uploads.open if each.offer.file == BEST_FILE}
         return sorted(names | {self.awaited_best.member} if self.awaited_best else names)
 
@@ -205,6 +206,7 @@ class PartialCheckpoint:
     is_standby: bool = False  # a copy for idle agents, which is not written to disk
     began_s: float = 0.0
     group_version: int = 0
+    model_sender: str = ""
 
     @property
     def missing_members(self) -> list[str]:
