@@ -134,20 +134,24 @@ class Wrapper(torch.nn.Sequential):
 
 def save(name):
     time.sleep(0.5)
-    torch.save(Wrapper(model), f"{name}.late")
+    if me.is_first and not me.should_stop:
+        me.print("saving")
+        torch.save(Wrapper(model), name + sys.argv[1])
 
-if me.is_first:
-    threading.Thread(target=save, args=["thread"]).start()
-    pool = ThreadPoolExecutor()
-    pool.submit(save, "pool")
-    atexit.register(save, "atexit")
+threading.Thread(target=save, args=["thread"]).start()
+pool = ThreadPoolExecutor()
+pool.submit(save, "pool")
+atexit.register(save, "atexit")
+atexit.register(lambda: 1 / 0)
 """
+OTHER_ENDS = [pytest.param(end, marks=pytest.mark.long) for end in ("sys.exit()", "raise KeyError")]
 
 
-@pytest.mark.parametrize("end", ["", pytest.param("sys.exit()", marks=pytest.mark.long)])
+@pytest.mark.parametrize("end", ["", *OTHER_ENDS])
 def test_the_threads_and_exit_handlers_of_a_script_finish_saving(desk, end):
     (desk.folder / "small.py").write_text(SAVING_SCRIPT + BACKGROUND_SAVES + end)
-    finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "small.py")
-    assert finished.code == 0, finished.err
+    finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "small.py", ".late")
+    assert finished.code == int("raise" in end), finished.err
     saved = {path.stem for path in desk.folder.glob("*.late") if b"Wrapper" in path.read_bytes()}
     assert saved == {"thread", "pool", "atexit"}
+    assert "A thread or an exit handler" in str(desk.events())

@@ -34,7 +34,7 @@ from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.shared_data import Execute, data_access
 from coterie.agents.user_loop.group_agent import ScriptContext
-from coterie.agents.user_loop.script import run_script
+from coterie.agents.user_loop.script import become_script, run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
 from coterie.agents.whole_model import check_memory_limit
 from coterie.config.data_paths import paths_outside_root
@@ -240,6 +240,9 @@ def _refuse(client: ControlClient, error: CoterieError) -> str:
 
 
 def _run_script(context: ScriptContext) -> str:
+    script = context.job.script
+    assert script is not None
+    become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
     try:
         return _print_reason(run_script(context))
     finally:

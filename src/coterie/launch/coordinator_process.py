@@ -41,7 +41,7 @@ from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
-from coterie.launch.script_exits import ScriptExitWait
+from coterie.launch.script_exits import ScriptExitWait, warn_of_late_errors
 from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
@@ -150,15 +150,20 @@ class CoordinatorProcess:
     def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
         """Let the scripts that hold the final weights finish saving in the background."""
         run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
-        while isinstance(run, Run) and run.job.script and run.is_ending and not run.failure:
+        if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
+            return
+        while True:
             running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
             self._recorder.poll_requests()
-            is_stopped = self._recorder.is_interrupted or not run.progress.script_end_reason
+            is_complete = run.progress.script_end_reason and not run.failure
+            is_stopped = self._recorder.is_interrupted or not is_complete
             if wait.is_over(running, is_stopped, time.monotonic()):
-                return
+                break
             mark_alive()
             select.select([wakeup_socket], [], [], TICK_S)
             drain(wakeup_socket)
+        for name in filter(run.has_final_weights, run.own_agents or ()):
+            warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
 
     def _offer_files(self) -> None:
         models = ModelProvider(self._broker, ModelOffer.of(self.job))

@@ -1,15 +1,20 @@
-"""Decides how long a run waits for the threads and exit handlers of scripts that have ended."""
+"""Follows the threads and exit handlers of scripts that have ended."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from coterie.planner.listing import format_names
 from coterie.runs.events import Log, RunWarning
 
 NOTICE_AFTER_S = 10.0
 STOPPED_TIMEOUT_S = 30.0
+JOINED_LINE = b"joined the run at "  # Earlier lines of an agent's log belong to another process.
+LATE_ERROR = re.compile(rb"^Exception (in thread|ignored in atexit)", re.MULTILINE)
 
 
 @dataclass
@@ -36,3 +41,11 @@ class ScriptExitWait:
             self.has_notified = True
             self.log(RunWarning(text=f"Waiting for {what}. Press Ctrl-C twice to end them."))
         return False
+
+
+def warn_of_late_errors(agent_log: Path, log: Log) -> None:
+    """Warn of exceptions that Python only prints, since they appear only in the agent's log."""
+    with suppress(OSError):
+        if LATE_ERROR.search(agent_log.read_bytes().rpartition(JOINED_LINE)[2]):
+            text = f"A thread or an exit handler raised an exception. See {agent_log}."
+            log(RunWarning(text=text))

@@ -65,6 +65,21 @@ def kill_and_wait(process: ProcessHandle) -> None:
     process.poll()  # collects the exit code, so that no zombie is left
 
 
+def kill_with_descendants(process: ProcessHandle) -> None:
+    """Kill a process that still runs, and send SIGTERM to the processes that it has started.
+
+    The resource tracker of `multiprocessing` ignores that signal, and so can still clean up.
+    """
+    descendants: list[psutil.Process] = []
+    if process.poll() is None and process.pid != NO_PID:
+        with suppress(psutil.Error):
+            descendants = psutil.Process(process.pid).children(recursive=True)
+    kill_and_wait(process)
+    for descendant in descendants:
+        with suppress(psutil.Error):
+            descendant.terminate()
+
+
 def describe_exit(exit_code: int) -> str:
     """Describe in words how a process ended.
 

@@ -379,5 +379,9 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "board_failed": lambda e: (
         f"{text_of(e, 'pupil')} continues without updates: {text_of(e, 'reason')}"
     ),
-    "stopped": lambda e: describe_stop(e) + (", resumable" if e.get("resumable") else ""),
+    "stopped": lambda e: (
+        f"{describe_stop(e).removesuffix('.')}, resumable"
+        if e.get("resumable")
+        else describe_stop(e)
+    ),
 }

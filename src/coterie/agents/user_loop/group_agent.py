@@ -128,6 +128,9 @@ class GroupAgent(ScriptAgent):
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
         self._collectives: StepCollectives | None = None
+        # The script's threads and exit handlers see what its last line saw.
+        self._final_status: ScriptStatus | None = None
+        self._has_ended_first = False  # whether the script ended before the run
 
     @property
     def loop(self) -> ScriptLoop:
@@ -178,7 +181,10 @@ class GroupAgent(ScriptAgent):
         """Seed the script, and watch its optimizers and the files that it saves."""
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
-            yield
+            try:
+                yield
+            finally:
+                self._final_status, self._has_ended_first = self.status, not self.should_stop
 
     def warn(self, text: str) -> None:
         """Show a warning on the run's screen, once."""
@@ -195,11 +201,13 @@ class GroupAgent(ScriptAgent):
 
     @property
     def should_stop(self) -> bool:
-        return self._loop is not None and self._loop.is_over
+        return self._loop is not None and self._loop.is_over and not self._has_ended_first
 
     @property
     def status(self) -> ScriptStatus:
         """Describes whether the script's weights match the epoch that it has reached."""
+        if self._final_status is not None:
+            return self._final_status
         if self._loop is None or self._worker is None:
             return ScriptStatus.CURRENT
         if self._loop.is_stopped:
@@ -268,7 +276,7 @@ class GroupAgent(ScriptAgent):
     def collect(self, key: str, value: T) -> list[T]:
         """Return the values that the agents pass for this key. A failure may lose some."""
         worker = self._worker
-        if worker is None or self.should_stop or len(worker.membership.members) < 2:
+        if worker is None or self.loop.is_over or len(worker.membership.members) < 2:
             return [value]
         num_epochs = self.loop.num_epochs
         if not self.restores_loop:  # the framework's epochs need not be those of the run

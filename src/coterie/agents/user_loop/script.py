@@ -106,11 +106,11 @@ def _execute_script(job: Job, agent: GroupAgent) -> None:
             adapters_installed(agent, path, job.num_ranks),
         ):
             _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
-    except SystemExit as end:
-        if end.code or not agent.has_begun():
-            raise
+    except BaseException as end:
         for frame, _ in walk_tb(end.__traceback__):
             _keep_picklable(frame.f_globals)
+        if not isinstance(end, SystemExit) or end.code or not agent.has_begun():
+            raise
 
 
 def _keep_picklable(script_globals: Mapping[str, object]) -> None:
@@ -122,10 +122,15 @@ def _keep_picklable(script_globals: Mapping[str, object]) -> None:
 
 @contextmanager
 def as_main(path: Path, args: list[str]) -> Iterator[None]:
-    """Set arguments and module path as `python SCRIPT` does."""
+    """Apply `become_script` temporarily."""
     argv, folders = sys.argv, list(sys.path)
-    sys.argv, sys.path[:] = [str(path), *args], [str(path.parent), *folders]
+    become_script(path, args)
     try:
         yield
     finally:
         sys.argv, sys.path[:] = argv, folders
+
+
+def become_script(path: Path, args: list[str]) -> None:
+    """Set arguments and module path as `python SCRIPT` does."""
+    sys.argv, sys.path[:] = [str(path), *args], dict.fromkeys([str(path.parent), *sys.path])

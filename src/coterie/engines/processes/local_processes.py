@@ -31,6 +31,7 @@ from coterie.machine.child_process import (
     RestartCounter,
     describe_exit,
     kill_and_wait,
+    kill_with_descendants,
     last_log_line,
 )
 from coterie.machine.memory_limit import limit_environment
@@ -232,7 +233,7 @@ class LocalAgents(AgentSupervisor):
         for spare in self.spares:
             kill_and_wait(spare)
         for process in self.processes.values():
-            kill_and_wait(process.popen)
+            kill_with_descendants(process.popen)
             if process.throttle is not None:
                 process.throttle.close()
 
