@@ -87,7 +87,9 @@ def test_a_run_resumes(tmp_path, num_steps):
 
 @long
 def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
-    first = UnchangedRuns(tmp_path / "first", "with_lightning.py", trainer={"max_epochs": 2})
+    # The checkpoint names the best one so far, which later runs must find from other folders.
+    options = {"trainer": {"max_epochs": 2}, "logs": str(tmp_path / "first" / "shared")}
+    first = UnchangedRuns(tmp_path / "first", "with_lightning.py", **options)
     first.run_shared("--strategy", "diloco(2)")
     runs = plain_run(tmp_path, checkpoint=str(next(first.shared.rglob("last.ckpt"))))
     runs.run_shared("--exact")

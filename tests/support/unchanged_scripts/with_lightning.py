@@ -52,7 +52,7 @@ callbacks = [
 settings = {"max_epochs": 8, "accumulate_grad_batches": 2, "gradient_clip_val": 0.4}
 trainer = pl.Trainer(
     callbacks=callbacks,
-    logger=pl.loggers.CSVLogger("."),
+    logger=pl.loggers.CSVLogger(options.get("logs", ".")),
     log_every_n_steps=2,
     enable_progress_bar=False,
     **settings | options.get("trainer", {}),
