@@ -346,6 +346,7 @@ def _apply_event(run: Run, event: Event) -> None:
         case "scores":
             fields = ("round", "metrics", "seconds")
             results.scores = Scores(**{key: event[key] for key in fields})
+            results.evaluator = event.get("member", "")
         case "takeover":
             results.scores = None  # they belong to a later state, which is lost
         case "checkpoint":

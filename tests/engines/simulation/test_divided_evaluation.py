@@ -10,6 +10,7 @@ from safetensors.torch import load
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.tasks.supervised import Supervised
@@ -120,3 +121,9 @@ def test_the_last_metrics_are_those_of_the_last_checkpoint(strategy, until):
     model.load_state_dict(load(bytes(result.checkpoints[-1].files["model.safetensors"])))
     loss = nn.functional.cross_entropy(model.eval()(INPUTS), TARGETS).item()
     assert result.summary["metrics"]["test_loss"] == pytest.approx(loss)
+
+
+def test_a_restarted_coordinator_knows_whose_model_was_evaluated(harness):
+    run = harness().run
+    restore_run(run, [{"kind": "scores", "round": 1, "metrics": {}, "seconds": 1.0, "member": "b"}])
+    assert run.results.evaluator == "b"
