@@ -148,7 +148,7 @@ class CoordinatorProcess:
             return self._finish()
 
     def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
-        """Let the scripts that hold the final weights finish saving in the background."""
+        """Wait for the threads and `atexit` handlers of the user's script, which may save files."""
         run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
         if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
             return

@@ -44,7 +44,7 @@ class ScriptExitWait:
 
 
 def warn_of_late_errors(agent_log: Path, log: Log) -> None:
-    """Warn of exceptions that Python only prints, since they appear only in the agent's log."""
+    """Warn if an agent's log shows an exception in a thread or an `atexit` handler."""
     with suppress(OSError):
         if LATE_ERROR.search(agent_log.read_bytes().rpartition(JOINED_LINE)[2]):
             text = f"A thread or an exit handler raised an exception. See {agent_log}."

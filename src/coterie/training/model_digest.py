@@ -1,4 +1,4 @@
-"""Hashes the numbers that a model holds, so that agents can check that their models are equal."""
+"""Hashes a model's parameters, buffers and attributes, so that agents can compare their models."""
 
 from __future__ import annotations
 

@@ -62,7 +62,11 @@ def ignores_closure(kind: type[Optimizer]) -> bool:
 
 
 def step_with_closure(optimizer: Optimizer, closure: Callable[[], float]) -> None:
-    """Take a step on the gradient that `closure` computes, or raise JobError if it is not used."""
+    """Call `optimizer.step(closure)`, where `closure` runs the forward and backward pass.
+
+    If the optimizer is known to ignore closures, the closure is called before the step. Raises
+    JobError if the step ends without the closure having run.
+    """
     losses: list[float] = []
 
     def compute() -> float:

@@ -114,7 +114,7 @@ def _execute_script(job: Job, agent: GroupAgent) -> None:
 
 
 def _keep_picklable(script_globals: Mapping[str, object]) -> None:
-    """Keep the script's classes in `__main__`, where its threads look for them to save a model."""
+    """Copy the script's classes to `__main__`, so that `torch.save(model)` works after it ends."""
     for name, value in [*script_globals.items()]:
         if isinstance(value, type) and value.__module__ == "__main__":
             setattr(sys.modules["__main__"], name, value)
@@ -122,7 +122,7 @@ def _keep_picklable(script_globals: Mapping[str, object]) -> None:
 
 @contextmanager
 def as_main(path: Path, args: list[str]) -> Iterator[None]:
-    """Apply `become_script` temporarily."""
+    """Set `sys.argv` and `sys.path` for a script, and restore them afterwards."""
     argv, folders = sys.argv, list(sys.path)
     become_script(path, args)
     try:
@@ -132,5 +132,5 @@ def as_main(path: Path, args: list[str]) -> Iterator[None]:
 
 
 def become_script(path: Path, args: list[str]) -> None:
-    """Set arguments and module path as `python SCRIPT` does."""
+    """Set `sys.argv` and `sys.path` as `python SCRIPT` does."""
     sys.argv, sys.path[:] = [str(path), *args], dict.fromkeys([str(path.parent), *sys.path])

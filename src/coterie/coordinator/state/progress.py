@@ -62,7 +62,7 @@ class TrainingProgress:
             _commit_report(self.checkpoint_ledger, report)
 
     def skip_member(self, number: int, member: str) -> None:
-        """Free the samples of an agent that has skipped a round."""
+        """Mark the samples that an agent has skipped as untrained, to be assigned again."""
         self.ledger.skip_member(number, member)
         self.checkpoint_ledger.skip_member(number, member)
 

@@ -350,7 +350,7 @@ class SampleLedger:
         self.finalize()
 
     def finalize(self, last_round: int | None = None) -> None:
-        """Mark all committed rounds, or those up to `last_round`, as safe from a rollback."""
+        """Record that a failure can no longer undo the completed rounds, up to `last_round`."""
         self._finalize_before(before=self.next_round if last_round is None else last_round + 1)
 
     # -- events -----------------------------------------------------------------------------------
@@ -382,11 +382,14 @@ class SampleLedger:
         )
 
     def copy(self) -> SampleLedger:
-        """Return an independent ledger with the same samples and rounds."""
+        """Return a copy that later changes to this ledger do not affect."""
         return SampleLedger(**{name: copy.copy(value) for name, value in vars(self).items()})
 
     def to_checkpoint(self) -> dict[str, Any]:
-        """Describe the state after all issued rounds, for the metadata of a checkpoint."""
+        """Return a checkpoint's step count, epoch count and remaining samples.
+
+        Rounds that agents are still training count as complete.
+        """
         free = self.free.items()
         return {
             "num_steps": self.num_issued_steps,
