@@ -21,6 +21,13 @@ from coterie.errors import JobError
 T = TypeVar("T")
 
 
+class RealRanksNeeded(JobError):
+    """The script does something that shared batches cannot do, but that works under torchrun.
+
+    The message says what that is. Before the first step, the run starts again with real ranks.
+    """
+
+
 @dataclass
 class AdaptedScript:
     """A script that `coterie run` started, and what the adapters know about it."""

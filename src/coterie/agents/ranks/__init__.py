@@ -1,0 +1,1 @@
+"""Runs a script as real ranks, which are separate processes as under torchrun."""

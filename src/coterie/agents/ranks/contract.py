@@ -1,0 +1,70 @@
+"""What a rank is told when it starts, and what it reports to its agent. Loads no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Protocol
+
+
+@dataclass(frozen=True)
+class RankNetwork:
+    """How the ranks of one attempt reach each other."""
+
+    rank: int
+    world_size: int
+    store_endpoint: str  # of an AddressStoreServer that outlives the ranks
+    attempt: int = 0  # keeps the store's keys apart from those of earlier attempts
+    address: str = "127.0.0.1"  # the only one that this rank may listen on
+    coordinator_host: str = ""
+    is_one_machine: bool = True
+    encrypts: bool = True
+    device_types: tuple[str, ...] = ("cpu",)  # of all ranks, without repeats
+    shares_gpus: bool = False  # whether any GPU has several ranks
+
+
+@dataclass(frozen=True)
+class RankProgress:
+    """How far training has come since the start of the run. None means unknown."""
+
+    num_steps: int
+    num_samples: int | None = None  # over all ranks
+    num_epochs: float | None = None
+    global_batch_size: int | None = None
+    loss: float | None = None  # of rank 0
+    why_not_restorable: str = ""  # a sentence, or "" if Coterie saves the script's state
+
+
+@dataclass(frozen=True)
+class SnapshotSettings:
+    """When the ranks save their state and stop, and which state they start from."""
+
+    folder: Path  # in which rank 0 creates a subfolder for each snapshot
+    every_s: float | None = None  # None chooses the interval from the cost of a snapshot
+    until: Mapping[str, float] = field(default_factory=dict)  # `steps` and `epochs`
+    is_restoring: bool = False
+    restore_folder: Path | None = None  # set on rank 0 only
+
+
+class RankLink(Protocol):
+    """A rank's connection to its agent. Any thread may use it."""
+
+    @property
+    def is_stop_requested(self) -> bool:
+        """Whether the run should save and end. Only rank 0 is told."""
+
+    def take_save_request(self) -> bool:
+        """Return whether a snapshot was requested since the last call. Only rank 0 is told."""
+
+    def report_progress(self, progress: RankProgress) -> None:
+        """Report the first step at once, later ones about twice a second, and the last one."""
+
+    def report_snapshot(self, folder: Path, num_steps: int, meta: Mapping[str, Any]) -> None:
+        """Hand over a complete snapshot. The agent deletes the folder when it has been sent."""
+
+    def report_stop(self, reason: str) -> None:
+        """Say why Coterie is about to end the script."""
+
+    def warn(self, text: str) -> None:
+        """Show a warning. The run shows equal warnings once."""
