@@ -3,7 +3,8 @@
 `version_1/` holds five folders: `digits` (two agents, all defaults), `scripts` (three tasks that
 share knowledge), `loop` (a script with its own training loop), `drill` (unequal speeds, an agent
 that is killed and returns) and `files` (job and cluster files). `version_2/` adds best weights,
-input descriptions, policies, a federation and its privacy ledger. These folders are never changed.
+input descriptions, policies, a federation and its privacy ledger. `version_3/` adds adapters,
+sharded checkpoints, fitted preprocessing and the state of scripts. These folders are never changed.
 When the format changes, a migration that was tested on them has to open them.
 """
 

@@ -127,7 +127,7 @@ def test_old_names_of_arguments():
     assert next(strategy.talk(mine=mine, memory=memory, room=room, layout=layout)) is not None
 
 
-@pytest.fixture(scope="module", params=["version_1", "version_2"])
+@pytest.fixture(scope="module", params=["version_1", "version_2", "version_3"])
 def surface(request):
     return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
 
@@ -162,6 +162,8 @@ def broken(name, text, thing):
     if {each.kind for each in old} & STARRED - {each.kind for each in now.parameters.values()}:
         return "takes no further arguments"
     names = {each.name: RENAMED.get(f"{name}({each.name})", each.name) for each in old}
+    # A release that listed both names of a parameter is checked under both.
+    names = {key: key if new in names else new for key, new in names.items()}
     by_place = [
         ALIASED.get(f"{name}({each.name})", names[each.name])
         for each in old

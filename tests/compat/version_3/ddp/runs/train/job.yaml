@@ -1,0 +1,51 @@
+name: train
+task: null
+optimizer: null
+scheduler: null
+script:
+  path: train.py
+  args: []
+  digest: 53eb2cee382ecb77
+  order: loader
+ranks: 2
+batch: 1
+seed: 0
+strategy: auto
+exact: true
+deterministic: false
+until:
+  steps: 7.0
+knowledge: null
+federation: null
+privacy: null
+agents:
+  local: 2
+  speeds: null
+  remote: 0
+  spares: 0
+  memory: null
+  use_all: false
+  ship: false
+  key_minutes: null
+  join_timeout_s: 300.0
+engine:
+  kind: local
+  address: auto
+  cpus: auto
+  most: auto
+  resources: {}
+  labels: {}
+listen: 127.0.0.1:0
+keys_folder: null
+encrypt: true
+share_data: null
+data_cache: null
+checkpoint_every_s: auto
+backup_on: null
+keep_checkpoints: 3
+score_every: 1
+best: null
+baselines: []
+track: []
+drill: null
+root: /srv/coterie/ddp

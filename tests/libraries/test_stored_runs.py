@@ -1,0 +1,46 @@
+"""Stored runs of language models, images and a Trainer script predict as before, and resume."""
+
+import pytest
+
+from tests.support import stored_runs
+
+pytest.importorskip("transformers")
+
+SLOW = [pytest.mark.processes, pytest.mark.long]
+
+
+@pytest.mark.parametrize(
+    ("project", "run", "inputs"),
+    [
+        ("chat", "lora", "new.txt"),
+        ("chat", "split", "new.txt"),
+        ("chat", "nf4", "new.txt"),
+        ("photos", "photos", "photos/red"),
+    ],
+)
+def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
+    stored_runs.enter_project(project, tmp_path, monkeypatch)
+    stored_runs.check_predictions(run, inputs)
+
+
+@pytest.mark.parametrize(
+    ("project", "run", "limit", "num_steps"),
+    [
+        ("chat", "lora", "until.steps=65", 65),
+        pytest.param("chat", "split", "until.steps=45", 45, marks=SLOW),
+        pytest.param("chat", "nf4", "until.steps=65", 65, marks=SLOW),
+        ("photos", "photos", "until.epochs=3", 3),
+    ],
+)
+def test_a_job_resumes(desk, monkeypatch, project, run, limit, num_steps):
+    stored_runs.enter_project(project, desk.folder, monkeypatch)
+    stored_runs.check_resuming(run, limit, num_steps)
+
+
+@pytest.mark.processes
+def test_a_trainer_script_resumes(desk):
+    stored_runs.copy_project("trainer", desk.folder)
+    end = desk.run("run", "--agents", 2, "--resume", "--json", "train.py", 3)
+    assert (end.code, end.answer["steps"]) == (0, 6), end.err
+    starts = [event for event in desk.events("train") if event["kind"] == "run"]
+    assert starts[-1]["resumed_from"] == "step 4"
