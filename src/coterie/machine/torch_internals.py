@@ -138,3 +138,29 @@ def float16_product(weight_OI: Tensor) -> Callable[[Tensor], Tensor] | None:
     except (AttributeError, RuntimeError):
         return None
     return lambda inputs: kernel(inputs, packed)
+
+
+def replace_rendezvous(handler: Method) -> None:
+    """Make a handler respond to every `init_method` of `init_process_group`."""
+    handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
+    handlers.update(dict.fromkeys(handlers, handler))
+
+
+def wrap_group_creation(wrap: Callable[[Method], Method]) -> None:
+    """Wrap the function through which `init_process_group` and `new_group` create a group."""
+    c10d: Any = torch.distributed.distributed_c10d
+    c10d._new_process_group_helper = wrap(c10d._new_process_group_helper)
+
+
+def bind_gloo(address: str) -> None:
+    """Make new Gloo groups listen on one address. GLOO_SOCKET_IFNAME only selects an interface."""
+    c10d: Any = torch.distributed.distributed_c10d
+    gloo: Any = torch._C._distributed_c10d.ProcessGroupGloo
+
+    class BoundGloo(gloo):  # type: ignore[misc]
+        def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:
+            options = gloo._Options()
+            options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
+            super().__init__(store, rank, size, options)
+
+    c10d.ProcessGroupGloo = BoundGloo

@@ -55,7 +55,7 @@ class NcclGroup:
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:
         """Connect, and test the connection with a small sum. Raise RuntimeError if that fails."""
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_interface_of(self._address)}")
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(self._address)}")
         for name, value in ENVIRONMENT.items():
             os.environ.setdefault(name, value)
         options = c10d.ProcessGroupNCCL.Options()
@@ -78,7 +78,7 @@ class NcclGroup:
             threading.Thread(target=self._group.abort, daemon=True).start()
 
 
-def _interface_of(address: str) -> str:
+def interface_of(address: str) -> str:
     """Return the name of the network interface with this address, or raise RuntimeError."""
     for name, entries in psutil.net_if_addrs().items():
         if any(entry.address == address for entry in entries):

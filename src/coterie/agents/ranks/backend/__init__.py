@@ -1,0 +1,1 @@
+"""Connects the `torch.distributed` groups of real ranks."""
