@@ -99,12 +99,16 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("fit(strategy='fsdp')", "`Trainer(strategy=fsdp)` at train.py:4"),
-        ("fit(strategy='deepspeed_stage_2')", "do not support FSDP, DeepSpeed"),
-        ("model.automatic_optimization = False; fit()", refusal("lightning/manual")),
-        ("fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())", refusal("lightning/callback")),
-        ("data = [data, data]; fit(strategy='ddp', devices=2)", refusal("lightning/loader")),
-        ("fit(val_check_interval={'minutes': 1})", refusal("lightning/timed-validation")),
+        ("fit(strategy='fsdp')", "`Trainer(strategy=fsdp)`"),
+        ("fit(strategy='deepspeed_stage_2')", refusal("shared/sharding")),
+        ("model.automatic_optimization = False; fit()", refusal("shared/manual")),
+        (
+            "fit(callbacks=L.pytorch.callbacks.BatchSizeFinder())",
+            refusal("shared/callback"),
+        ),
+        ("data = [data, data]; fit(strategy='ddp', devices=2)", refusal("shared/loader")),
+        ("fit(val_check_interval={'minutes': 1})", refusal("shared/timed-validation")),
+        ("model.on_train_epoch_end = lambda: model.all_gather(1); fit()", refusal("shared/gather")),
         ("L.__version__ = '3.0.0'; fit()", "trains with lightning 3.0.0"),
     ],
 )
@@ -119,7 +123,7 @@ def test_a_second_fit_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
     text = "for _ in range(2): fit(max_steps=1, enable_checkpointing=False)"
     reason = run_fit(tmp_path, monkeypatch, text, orders)
-    assert refusal("lightning/second-fit") in f"{reason} {orders.sent}"
+    assert refusal("shared/second-training") in f"{reason} {orders.sent}"
 
 
 def run_fit(tmp_path, monkeypatch, text, orders):

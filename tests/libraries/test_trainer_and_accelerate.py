@@ -133,7 +133,7 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
 @pytest.mark.parametrize(
     ("script", "options", "flag", "message"),
     [
-        (TRAINER, {"deepspeed": "zero.json"}, "--exact", "does not support `deepspeed`"),
+        (TRAINER, {"deepspeed": "zero.json"}, "--exact", "(`deepspeed`)"),
         pytest.param(
             TRAINER,
             {},
@@ -149,7 +149,7 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
             marks=long,
         ),
         pytest.param(
-            ACCELERATE, {"resume": ".", "breaks": True}, "--exact", "checkpoint first", marks=long
+            ACCELERATE, {"resume": ".", "breaks": True}, "--exact", "load_state after", marks=long
         ),
         pytest.param(
             ACCELERATE, {"unprepared": True}, "--exact", "accelerator.prepare", marks=long

@@ -177,39 +177,85 @@ _SCRIPTS = _group(
     _setting("ranks", "It sets the world size of a script that was written for torchrun."),
 )
 
-_LIGHTNING = _group(
-    "lightning",
-    "Lightning scripts",
+_REAL_RANKS = "Run the script with `--script-mode real-ranks`."
+_SHARED_BATCHES = _group(
+    "shared",
+    "Trainer, Accelerate and Lightning scripts with shared batches",
     lambda job: False,
     Restriction(
+        "sharding",
+        "a sharded model or a distributed strategy of its own",
+        "Each agent holds the whole model on one device, unlike with FSDP or DeepSpeed.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "trainer",
+        "a trainer that generates or compares whole batches",
+        "Examples are TRL's `GRPOTrainer` and `KTOTrainer`, and those of sentence-transformers.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "argument",
+        "a `Trainer` argument that lets each process decide alone",
+        "These are `auto_find_batch_size` and `enable_jit_checkpoint`.",
+        _REAL_RANKS,
+    ),
+    Restriction(
         "manual",
-        "manual optimization or optimizers that need a closure",
-        "Coterie shares the steps that the Trainer takes on one gradient.",
-        "Use automatic optimization, or write a plain loop with `me.prepare`.",
+        "manual optimization",
+        "Coterie shares the steps that Lightning takes on one gradient.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "optimizers", "several optimizers", "A step applies one combined gradient.", _REAL_RANKS
+    ),
+    Restriction(
+        "optimizer",
+        "an optimizer that does more than step on a finished gradient",
+        "Examples are optimizers with a closure, and schedule-free or layer-wise ones.",
+        _REAL_RANKS,
     ),
     Restriction(
         "loader",
-        "training data other than the batches of one `DataLoader` with a length",
+        "training data other than the batches of one ordinary `DataLoader`",
         "Agents must know the batches of a step in order to divide them.",
-        "Combine the data in one dataset that has `__len__`.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "stateful-loader",
+        "a stateful `DataLoader`",
+        "Coterie draws the batches, so the loader's own state would not advance.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "loop",
+        "a loop that does not train on each batch as it arrives",
+        "Each batch needs its own `accelerator.backward`, and each step all of its batches.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "gather",
+        "values that are gathered during training",
+        "Agents are not fixed ranks, so the result would cover only one agent.",
+        _REAL_RANKS,
     ),
     Restriction(
         "callback",
-        "the tuner, pruning or `StochasticWeightAveraging`",
+        "Lightning's tuner, pruning or `StochasticWeightAveraging`",
         "They take steps or replace parameters outside of the shared training.",
-        "Tune or prune with plain Python, and average weights with `WeightAveraging`.",
+        _REAL_RANKS,
     ),
     Restriction(
         "timed-validation",
         "a duration as `val_check_interval`",
         "Agents would validate after different steps.",
-        "Give the interval in batches.",
+        _REAL_RANKS,
     ),
     Restriction(
-        "second-fit",
-        "a second call of `Trainer.fit`",
-        "A run trains one model once.",
-        "Start each training as a run of its own.",
+        "second-training",
+        "more than one training",
+        "The agents share the steps of one model and optimizer.",
+        _REAL_RANKS,
     ),
 )
 
@@ -756,7 +802,7 @@ _NAMED_BLOCKS = _group(
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
-        *(*_SCRIPTS, *_LIGHTNING, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT),
+        *(*_SCRIPTS, *_SHARED_BATCHES, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT),
         *(*_ONE_MODEL, *_SPLITS),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),

@@ -18,13 +18,12 @@ from coterie.agents.adapters.accelerate_loop import AccelerateLoop, iterate
 from coterie.agents.adapters.accelerate_training import (
     ACCELERATE,
     NO_BATCH_ERROR,
-    SECOND_TRAINING_ERROR,
     AcceleratorUse,
     unwrap_optimizer,
 )
-from coterie.agents.adapters.patching import AdaptedScript
+from coterie.agents.adapters.patching import AdaptedScript, RealRanksNeeded
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.unsupported import script_place
-from coterie.errors import JobError
 
 Original = Callable[..., Any]
 STEP_FILE = "coterie_step.json"  # in a checkpoint, for a restarted script that loads a later one
@@ -36,7 +35,7 @@ PARTIAL_METRIC_WARNING = (
 )
 LATE_LOAD_ERROR = (
     "The script calls accelerator.load_state after it has taken a training batch, when the agents "
-    "have already agreed on their weights and sample order. Load the checkpoint first."
+    "have already agreed on their weights and sample order."
 )
 PLATEAU_WARNING = (
     "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
@@ -82,10 +81,9 @@ def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **option
         variable = f"ACCELERATE_USE_{key.upper()}"
         is_passed = options.get(f"{key}_plugin") or options.get(f"{key}_plugins")
         if is_passed or os.environ.get(variable, "").lower() == "true":
-            raise JobError(
-                f"Coterie does not support {name}, because every agent holds the whole model. "
-                f"Remove {f'{key}_plugin from the Accelerator' if is_passed else variable}."
-            )
+            raise real_ranks_needed("shared/sharding", name)
+    if options.get("parallelism_config"):
+        raise real_ranks_needed("shared/sharding", "`parallelism_config`")
     init(self, *args, **options)
     self.register_load_state_pre_hook(partial(_read_step, script.state(AcceleratorUse)))
 
@@ -98,7 +96,7 @@ def _prepare(
         getattr(use, kind).append(prepared)
         use.accelerator = self if kind == "optimizers" else use.accelerator
     elif kind == "optimizers" and use.steps is not None:
-        raise JobError(SECOND_TRAINING_ERROR)
+        raise real_ranks_needed("shared/second-training")
     return prepared
 
 
@@ -118,7 +116,7 @@ def _backward(
     script: AdaptedScript, backward: Original, self: Any, loss: Tensor, **options: Any
 ) -> None:
     if (training := script.state(AcceleratorUse).training) is None:
-        raise JobError(NO_BATCH_ERROR)
+        raise RealRanksNeeded(NO_BATCH_ERROR)
     training.backward(loss, partial(backward, self, **options))
 
 
@@ -132,12 +130,11 @@ def _clip_grad_norm(script: AdaptedScript, clip: Original, *args: Any, **options
 def _step(script: AdaptedScript, step: Original, self: Any, closure: Any = None) -> None:
     use = script.state(AcceleratorUse)
     if use.training is None or use.steps is None:
-        raise JobError(NO_BATCH_ERROR)
-    if closure is not None or unwrap_optimizer(self) is not use.steps.loop.optimizer:
-        raise JobError(
-            "With Accelerate, Coterie supports one optimizer without a closure. Call "
-            "accelerator.backward(loss), and then optimizer.step()."
-        )
+        raise RealRanksNeeded(NO_BATCH_ERROR)
+    if closure is not None:
+        raise real_ranks_needed("shared/optimizer", "a closure")
+    if unwrap_optimizer(self) is not use.steps.loop.optimizer:
+        raise real_ranks_needed("shared/optimizers")
     if self.gradient_state.sync_gradients:
         use.training.step()
 
@@ -201,7 +198,7 @@ def _save_state(
 
 def _read_step(use: AcceleratorUse, models: object, folder: str) -> None:
     if use.steps is not None and use.steps.is_open and use.steps.number == use.first_step:
-        raise JobError(LATE_LOAD_ERROR)
+        raise RealRanksNeeded(LATE_LOAD_ERROR)
     if (path := Path(folder) / STEP_FILE).exists():
         use.first_step = int(path.read_text(encoding="utf-8"))
 

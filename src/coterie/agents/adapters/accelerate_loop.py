@@ -23,24 +23,16 @@ from coterie.agents.adapters.accelerate_training import (
 )
 from coterie.agents.adapters.ddp_call_sites import locate
 from coterie.agents.adapters.model_loss import ModelLoss
+from coterie.agents.adapters.patching import RealRanksNeeded
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.adapters.unsupported import script_frames
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.proxies import gradient_versions
 from coterie.agents.user_loop.schedules import find_schedulers
-from coterie.errors import JobError
 from coterie.tasks.samples import to_device
 
-EARLY_STEP_ERROR = (
-    "The script sets gradient_accumulation_steps, but steps the optimizer after fewer batches. Put "
-    "the body of the loop inside `with accelerator.accumulate(model):`."
-)
-UNTRAINED_ERROR = (
-    "The script takes a batch from its training DataLoader before it has called "
-    "accelerator.backward on the previous one. Train on each batch as it arrives. Evaluate inside "
-    "`with torch.no_grad():`, and skip batches with accelerator.skip_first_batches."
-)
 REPEAT_WARNING = (
     "A step was interrupted, so the script's loop receives its batches a second time. A counter "
     "that does not check accelerator.sync_gradients counts that step twice."
@@ -77,15 +69,9 @@ class AccelerateLoop(AcceleratedTraining):
     def __init__(self, me: GroupAgent, use: AcceleratorUse, loader: Any) -> None:
         super().__init__(me, use.accelerator)
         if len(use.optimizers) > 1:
-            raise JobError(
-                "The script passes several optimizers to accelerator.prepare. Use one optimizer "
-                "with parameter groups, or replace Accelerate with coterie.join() and me.prepare."
-            )
+            raise real_ranks_needed("shared/optimizers")
         if loader.use_stateful_dataloader:
-            raise JobError(
-                "Coterie does not support use_stateful_dataloader. Turn it off, and resume with "
-                "accelerator.skip_first_batches."
-            )
+            raise real_ranks_needed("shared/stateful-loader")
         self._use, self.loader = use, loader
         self._groups: list[list[Items]] = []  # the batches of the open step, as they were added
         self._repeated: list[list[Items]] = []  # those of an interrupted step that are still due
@@ -130,9 +116,9 @@ class AccelerateLoop(AcceleratedTraining):
         if not self.steps.is_open:
             if self.me.should_stop:
                 return
-            raise JobError(NO_BATCH_ERROR)
+            raise RealRanksNeeded(NO_BATCH_ERROR)
         if self._num_due:
-            raise JobError(EARLY_STEP_ERROR)
+            raise real_ranks_needed("shared/loop", "it steps before all accumulated batches")
         groups, self._groups = self._groups, []
         if self._model_loss.is_usable:  # unless the script edits gradients
             versions = gradient_versions(self.steps.loop.model.parameters())
@@ -169,7 +155,7 @@ class AccelerateLoop(AcceleratedTraining):
         trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
         models = [m for m in self._use.models if any(id(p) in trained for p in m.parameters())]
         if not models:
-            raise JobError(NO_BATCH_ERROR)
+            raise RealRanksNeeded(NO_BATCH_ERROR)
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         accumulate = self.accelerator.gradient_accumulation_steps
         self.join(model, optimizer, batches, accumulate, first_step)
@@ -213,7 +199,7 @@ class AccelerateLoop(AcceleratedTraining):
             finally:
                 self._model_loss.stop()
             if not self._is_trained and not self.me.should_stop:
-                raise JobError(UNTRAINED_ERROR)
+                raise real_ranks_needed("shared/loop", "it skips or prefetches a batch")
 
 
 def _is_peeking() -> bool:

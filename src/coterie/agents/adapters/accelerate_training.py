@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.agents.adapters.patching import Library, announce_batch_size
+from coterie.agents.adapters.patching import Library, RealRanksNeeded, announce_batch_size
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.script_batches import ScriptBatches
 from coterie.agents.adapters.shared_steps import SharedSteps
 from coterie.agents.adapters.step_gradient import Part
@@ -21,13 +22,8 @@ from coterie.training.optimizer_state import needs_closure
 
 ACCELERATE = Library("accelerate", (1, 10))
 NO_BATCH_ERROR = (
-    "The script trains on a batch that does not come from its training DataLoader, so agents "
-    "cannot share it. Pass the model, the optimizer and one training DataLoader to "
-    "accelerator.prepare. Coterie takes the largest shuffled loader, or else the largest one."
-)
-SECOND_TRAINING_ERROR = (
-    "The script begins a second training, but a run trains one model once. Start each training as "
-    "a run of its own."
+    "The script trains with a model or on batches other than the model and the training DataLoader "
+    "that it passed to accelerator.prepare, which shared batches do not support."
 )
 
 
@@ -40,7 +36,7 @@ class AcceleratedTraining(ABC):
     def __init__(self, me: GroupAgent, accelerator: Any) -> None:
         ACCELERATE.require_supported()
         if me.things is not None:
-            raise JobError(SECOND_TRAINING_ERROR)
+            raise real_ranks_needed("shared/second-training")
         self.me, self.accelerator = me, accelerator
         self.has_begun = False
         self.part: Part | None = None  # that the next backward pass belongs to
@@ -52,12 +48,9 @@ class AcceleratedTraining(ABC):
         """Join the run at a step of the framework."""
         inner = unwrap_optimizer(optimizer)
         if needs_closure(inner) or callable(getattr(inner, "train", None)):
-            raise JobError(
-                f"Coterie does not support {type(inner).__name__} with {self.framework}. Use an "
-                "optimizer that only steps on gradients, such as AdamW."
-            )
+            raise real_ranks_needed("shared/optimizer", type(inner).__name__)
         if len({p.device for p in model.parameters()}) > 1:
-            raise JobError("The model is spread over several devices. Load it without device_map.")
+            raise real_ranks_needed("shared/sharding", "a model on several devices")
         if not batches.peek(1):
             raise JobError("The training DataLoader has no batches. Add data, or unset drop_last.")
         self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step)
@@ -69,7 +62,7 @@ class AcceleratedTraining(ABC):
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Handle `accelerator.backward`."""
         if self.part is None:
-            raise JobError(NO_BATCH_ERROR)
+            raise RealRanksNeeded(NO_BATCH_ERROR)
         self.steps.backward(self.part, loss, run)
 
     @abstractmethod

@@ -17,7 +17,7 @@ from coterie.agents.adapters.lightning_fit import LightningFit
 from coterie.agents.adapters.lightning_internals import keep_csv_rows, prepare_data_in_turns
 from coterie.agents.adapters.lightning_strategy import FitHooks, SharedStrategy, TrainingLoader
 from coterie.agents.adapters.patching import AdaptedScript, Library
-from coterie.agents.adapters.unsupported import refuse
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.user_loop.group_agent import GroupAgent
 
 Original = Callable[..., Any]
@@ -77,7 +77,7 @@ def _for_one_device(package: Any, me: GroupAgent, options: dict[str, Any]) -> di
     strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     if not name.startswith(_REPLACED_STRATEGIES):
-        refuse("sharding", f"Trainer(strategy={name})")
+        raise real_ranks_needed("shared/sharding", f"`Trainer(strategy={name})`")
     is_single = len(devices) == 1 if isinstance(devices, list) else devices in ("auto", "1", 1)
     if not is_single or options.get("num_nodes", 1) > 1:
         me.warn(DEVICES_WARNING)

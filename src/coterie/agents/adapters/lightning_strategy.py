@@ -19,10 +19,8 @@ from torch.utils.data import DataLoader
 from coterie.agents.adapters.lightning_fit import LightningFit
 from coterie.agents.adapters.lightning_internals import combine_epoch_metrics, combine_step_metrics
 from coterie.agents.adapters.lightning_progress import has_own_state
-from coterie.agents.adapters.unsupported import refuse
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.user_loop.proxies import LoaderProxy
-from coterie.config.support import unsupported
-from coterie.errors import JobError
 from coterie.training.optimizer_state import needs_closure
 
 if TYPE_CHECKING:
@@ -66,7 +64,7 @@ class SharedStrategy(Strategy):  # type: ignore[misc]
         if not self.lightning_module.trainer.training:
             return dataloader
         if not isinstance(dataloader, DataLoader) or not isinstance(dataloader.dataset, Sized):
-            raise JobError(unsupported("lightning/loader"))
+            raise real_ranks_needed("shared/loader", "a stream or a custom loader")
         return TrainingLoader(self.fit, dataloader)
 
     def training_step(self, *args: Any) -> Any:
@@ -83,7 +81,7 @@ class SharedStrategy(Strategy):  # type: ignore[misc]
 
     def all_gather(self, tensor: Tensor, *_: object, **__: object) -> Tensor:
         if self.lightning_module.trainer.training:
-            refuse("collective", "self.all_gather")
+            raise real_ranks_needed("shared/gather", "`self.all_gather`")
         return tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
@@ -123,24 +121,24 @@ class FitHooks:
             return
         kinds = {kind.__name__ for each in trainer.callbacks for kind in type(each).__mro__}
         if found := kinds & UNSUPPORTED_CALLBACKS:
-            raise JobError(unsupported("lightning/callback", ", ".join(sorted(found))))
+            raise real_ranks_needed("shared/callback", ", ".join(sorted(found)))
         if self.fit.me.things is not None:
-            raise JobError(unsupported("lightning/second-fit"))
+            raise real_ranks_needed("shared/second-training")
         if not module.automatic_optimization:
-            raise JobError(unsupported("lightning/manual", type(module).__name__))
+            raise real_ranks_needed("shared/manual", type(module).__name__)
         if "dataloader_iter" in inspect.signature(module.training_step).parameters:
-            raise JobError(unsupported("lightning/loader", "`dataloader_iter`"))
+            raise real_ranks_needed("shared/loader", "`dataloader_iter`")
         if _mentions(module.on_train_epoch_end, "all_gather"):
-            raise JobError(unsupported("script/collective", "`all_gather` in on_train_epoch_end"))
+            raise real_ranks_needed("shared/gather", "`all_gather` in on_train_epoch_end")
         self.fit.trainer = trainer
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if not isinstance(trainer.train_dataloader, DataLoader):
-            raise JobError(unsupported("lightning/loader"))
+            raise real_ranks_needed("shared/loader")
         if getattr(trainer, "_val_check_time_interval", None) is not None:
-            raise JobError(unsupported("lightning/timed-validation"))
+            raise real_ranks_needed("shared/timed-validation")
         if needs_closure(trainer.optimizers[0]):
-            raise JobError(unsupported("lightning/manual", type(trainer.optimizers[0]).__name__))
+            raise real_ranks_needed("shared/optimizer", type(trainer.optimizers[0]).__name__)
         for callback in trainer.callbacks:
             if hasattr(callback, "already_saved"):  # LightningCLI refuses to save its config twice
                 callback.already_saved = True

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.user_loop.prefetch import BatchFetcher
-from coterie.errors import JobError
 from coterie.tasks.passes import seeded_rng
 
 STREAM_EPOCH_STEPS = 1000  # that the run counts as an epoch if the dataset has no length
@@ -55,10 +55,7 @@ class ScriptBatches:
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         if loader.batch_sampler is None:
-            raise JobError(
-                "The training DataLoader has batch_size=None, so agents cannot divide its batches. "
-                "Give it a batch_size or a batch_sampler."
-            )
+            raise real_ranks_needed("shared/loader", "`batch_size=None`")
         self._loader = loader
         self._is_stream = isinstance(loader.dataset, IterableDataset)
         self._random_state = torch.get_rng_state()

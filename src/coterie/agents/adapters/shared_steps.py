@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.adapters.counted_loop import CountedLoop
+from coterie.agents.adapters.patching import RealRanksNeeded
 from coterie.agents.adapters.script_batches import EpochOrder, Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part, StepGradient
 from coterie.agents.adapters.step_shares import RoundSteps, Share
@@ -45,8 +46,8 @@ AHEAD_ERROR = (
     "either the run with --resume, or the script from its own checkpoint in a new run."
 )
 PLAIN_BACKWARD_ERROR = (
-    "The script calls loss.backward(), so Coterie cannot weight the loss by this agent's samples. "
-    "Call accelerator.backward(loss) instead."
+    "The script calls loss.backward() itself instead of leaving that to its framework, which "
+    "shared batches do not support."
 )
 
 
@@ -179,7 +180,7 @@ class SharedSteps:
     @contextmanager
     def _checking_backward(self, loss: Tensor) -> Iterator[None]:
         if self.is_open and not self._is_in_backward:
-            raise JobError(PLAIN_BACKWARD_ERROR)
+            raise RealRanksNeeded(PLAIN_BACKWARD_ERROR)
         yield
 
     # -- common decisions -------------------------------------------------------------------------

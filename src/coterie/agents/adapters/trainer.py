@@ -9,22 +9,20 @@ from typing import Any
 
 from coterie.agents.adapters.accelerate_training import AcceleratorUse
 from coterie.agents.adapters.patching import AdaptedScript, Library
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.trainer_loop import REPLACED, TrainerLoop
 from coterie.errors import JobError
 
 Original = Callable[..., Any]
 TRANSFORMERS = Library("transformers", (5, 0))
 UNSUPPORTED_ARGUMENTS = {
-    "fsdp": "every agent holds the whole model",
-    "deepspeed": "every agent holds the whole model",
-    "parallelism_config": "every agent holds the whole model",
-    "auto_find_batch_size": "agents would choose different batch sizes",
-    "enable_jit_checkpoint": "Coterie handles termination signals itself",
+    **dict.fromkeys(("fsdp", "deepspeed", "parallelism_config"), "shared/sharding"),
+    **dict.fromkeys(("auto_find_batch_size", "enable_jit_checkpoint"), "shared/argument"),
 }
 # Their losses compare the samples of a batch, or they generate samples for several steps at once.
-UNSUPPORTED_TRAINERS = {
+WHOLE_BATCH_TRL_TRAINERS = {
     *("GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer", "PPOTrainer", "OnlineDPOTrainer"),
-    *("KTOTrainer", "BCOTrainer", "DistillationTrainer", "SentenceTransformerTrainer"),
+    *("KTOTrainer", "BCOTrainer", "DistillationTrainer"),
 }
 
 
@@ -50,23 +48,24 @@ def _is_main(script: AdaptedScript, *_: object) -> bool:
 
 
 def _check_arguments(script: AdaptedScript, post_init: Original, self: Any) -> None:
-    for name, reason in UNSUPPORTED_ARGUMENTS.items():
+    for name, row in UNSUPPORTED_ARGUMENTS.items():
         if getattr(self, name, None):
-            raise JobError(
-                f"Coterie does not support `{name}`, because {reason}. Remove it from "
-                f"{type(self).__name__}."
-            )
+            raise real_ranks_needed(row, f"`{name}`")
     post_init(self)
 
 
 def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **options: Any) -> None:
     TRANSFORMERS.require_supported()
-    if any(kind.__name__ in UNSUPPORTED_TRAINERS for kind in type(self).__mro__):
-        raise JobError(
-            f"Coterie does not support {type(self).__name__}, because it needs whole batches on "
-            "one agent. Run this script without Coterie."
-        )
+    if any(map(_needs_own_batches, type(self).__mro__)):
+        raise real_ranks_needed("shared/trainer", type(self).__name__)
     init(self, *args, **options)
+
+
+def _needs_own_batches(kind: type) -> bool:
+    package = kind.__module__.partition(".")[0]
+    if package == "trl":  # its online trainers generate their samples in `_prepare_inputs`
+        return kind.__name__ in WHOLE_BATCH_TRL_TRAINERS or "_prepare_inputs" in vars(kind)
+    return package == "sentence_transformers"
 
 
 def _train(script: AdaptedScript, train: Original, self: Any, *args: Any, **options: Any) -> Any:
@@ -82,14 +81,9 @@ def _train(script: AdaptedScript, train: Original, self: Any, *args: Any, **opti
 def _check_trainer(trainer: Any) -> None:
     optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
     if optimizer.endswith(("lomo", "layerwise")):
-        raise JobError(
-            f"The optimizer {optimizer} steps during the backward pass, before agents can combine "
-            "their gradients. Choose another `optim`."
-        )
+        raise real_ranks_needed("shared/optimizer", optimizer)
     if trainer.hp_search_backend is not None:
-        raise JobError(
-            "Coterie does not support Trainer.hyperparameter_search. Start one run for each trial."
-        )
+        raise real_ranks_needed("shared/second-training", "`hyperparameter_search`")
     if trainer.args.n_gpu > 1:
         raise JobError(
             "This agent sees several GPUs, for which Trainer would multiply the batch size. Start "

@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coterie.agents.adapters.accelerate_training import AcceleratedTraining
+from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.shared_steps import SharedSteps
 from coterie.agents.adapters.step_gradient import Part
@@ -32,7 +33,7 @@ from coterie.agents.adapters.trainer_callbacks import (
     may_decide_alone,
 )
 from coterie.agents.user_loop.group_agent import GroupAgent
-from coterie.errors import CheckpointError, JobError
+from coterie.errors import CheckpointError
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.samples import to_device
 
@@ -171,10 +172,7 @@ class TrainerLoop(AcceleratedTraining):
             return
         trainer, loader = self.trainer, self.trainer.callback_handler.train_dataloader
         if not isinstance(loader, DataLoader):
-            raise JobError(
-                f"get_train_dataloader returns a {type(loader).__name__}, whose batches agents "
-                "cannot divide. Return a DataLoader."
-            )
+            raise real_ranks_needed("shared/loader", type(loader).__name__)
         step, accumulate = trainer.state.global_step, trainer.args.gradient_accumulation_steps
         steps_per_epoch = trainer.set_initial_training_values(trainer.args, loader)[1]
         num_skipped = 0 if trainer.args.ignore_data_skip else step % steps_per_epoch * accumulate
