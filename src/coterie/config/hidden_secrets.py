@@ -39,8 +39,13 @@ def hide_secrets(text: str) -> str:
     >>> hide_secrets("host=db password=s3cret")
     'host=db password=***'
     """
-    text = _URL_REST.sub(_hide_in_url, text)
+    text = hide_url_secrets(text)
     return _HEADER.sub(rf"\1{HIDDEN}", _ASSIGNMENT.sub(rf"\1{HIDDEN}", text))
+
+
+def hide_url_secrets(text: str) -> str:
+    """Hide only the logins and queries of URLs, so that a result like `loss_per_token=2` stays."""
+    return _URL_REST.sub(_hide_in_url, text)
 
 
 def _hide_in_url(match: re.Match[str]) -> str:

@@ -6,6 +6,7 @@ final weights. `Stop(at_once=True)` ends a script immediately.
 
 from __future__ import annotations
 
+from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
@@ -30,7 +31,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
     """Handle a script's message, and raise TrainingError if it ends the run."""
     match message:
         case messages.ScriptOutput():
-            run.outbox.log(events.ScriptOutput(member=name, text=message.text))
+            for event in output_events(name, message):
+                run.outbox.log(event)
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
         case messages.EpochOrder():
@@ -48,6 +50,15 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_epoch_started(run, message.data_epoch)
         case messages.UserLoopEnded():
             _handle_loop_ended(run, name)
+
+
+def output_events(member: str, message: messages.ScriptOutput) -> list[events.Record]:
+    """Return the events that show a script's output."""
+    # Errors and libraries' logs may quote a URL with a secret.
+    text = hide_url_secrets(message.text) if message.stream == "stderr" else message.text
+    if message.is_unfinished:
+        return [events.ScriptProgress(member=member, text=text)]
+    return [events.ScriptOutput(member=member, text=line) for line in text.split("\n")]
 
 
 def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Iterable, Sequence
 from typing import IO, Protocol
 
@@ -37,6 +38,8 @@ from coterie.runs.limits import BUDGET_KEYS
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
 # The planner's measurements, which only `coterie logs` prints.
 DETAIL_KINDS = frozenset({"link", "measured", "outcome", "term", "window"})
+BAR_INTERVAL_S = 10.0  # between the states of a script's progress bar in plain output
+OUTPUT_DELAY_S = 0.1
 MAX_ROWS = 12  # A table counts the rest.
 WIDE_COLUMNS = 100  # From this width on, batch sizes are also drawn as bars.
 BASELINE_TEXTS = {"solo": "timing each agent alone", "equal": "timing equal batch sizes"}
@@ -194,6 +197,7 @@ def progress_table(state: ScreenState, width: int) -> Table:
     return _labelled(
         [
             ("progress", where),
+            ("script", text_of(state.latest_event("script_progress"), "text")),
             ("metrics", ", ".join(loss_and_metrics(state))),
             ("speed", ", ".join([*speed(state), *efficiency(progress)])),
             ("plan", describe_decision(decision) if decision else ""),
@@ -273,10 +277,11 @@ class Screen(Protocol):
 
 
 class LiveScreen:
-    """Redraws the state of a run four times a second."""
+    """Redraws the state of a run four times a second, below the output of its script."""
 
     def __init__(self, console: Console) -> None:
         self._state = ScreenState()
+        self._output, self._output_lock = list[str](), threading.Lock()
         self.header = ""  # At the top, it stays visible on a terminal that is too short.
         self._live = Live(console=console, get_renderable=lambda: self._render(console.width))
         self._live.start()
@@ -286,9 +291,22 @@ class LiveScreen:
         return Group(Text(self.header, style="bold"), screen) if self.header else screen
 
     def show(self, event: Event) -> None:
-        self._state = self._state.after(event)
+        if event.get("kind") != "said" or (line := describe_event(event)) is None:
+            self._state = self._state.after(event)
+            return
+        with self._output_lock:
+            if not self._output:  # Each print redraws the screen, so lines are printed together.
+                threading.Timer(OUTPUT_DELAY_S, self._print_output).start()
+            self._output.append(line.text)
+
+    def _print_output(self) -> None:
+        with self._output_lock:
+            if self._output:
+                self._live.console.out("\n".join(self._output), highlight=False)
+                self._output.clear()
 
     def close(self) -> None:
+        self._print_output()
         self.header = ""
         self._live.stop()
         for line in load_lines(self._state.latest_event("summary")):
@@ -312,7 +330,11 @@ class PlainScreen:
         time_s, kind = number_of(event, "time_s") or 0.0, text_of(event, "kind")
         if kind in DETAIL_KINDS or time_s < self._next_s.get(kind, -math.inf):
             return
-        if kind in self._next_s:
+        if kind == "script_progress":
+            if not text_of(event, "text"):
+                return
+            self._next_s[kind], event = time_s + BAR_INTERVAL_S, {**event, "kind": "said"}
+        elif kind in self._next_s:
             self._next_s[kind] = time_s + self._every_s
         for line in plain_lines(self._state, event):
             print(line, file=self._file, flush=True)

@@ -173,7 +173,9 @@ def describe_event(event: Event) -> EventLine | None:
     label = text_of(event, "state") if kind == "agent" else _LABELS.get(kind, kind)
     if kind == "decision" and not is_first_plan(text_of(event, "cause")):
         label = "new plan"
-    return EventLine(number_of(event, "time_s") or 0.0, label or kind, text) if text else None
+    if not text and kind != "said":
+        return None
+    return EventLine(number_of(event, "time_s") or 0.0, label or kind, text)
 
 
 def _format_run(event: Event) -> str:
@@ -345,13 +347,14 @@ _LABELS: Mapping[str, str] = {
     "window": "baseline",
 }
 _TEXT_KINDS = (
-    *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
+    *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
     *("approximate", "backup"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),
     "run": _format_run,
+    "said": lambda e: printable(str(e.get("text") or "").expandtabs()),
     "agent": _format_agent,
     "measured": lambda e: (
         f"{text_of(e, 'member')} {format_number(number_of(e, 'solo_per_s'))} samples/s"

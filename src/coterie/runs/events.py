@@ -840,6 +840,15 @@ class ScriptOutput(Record, kind="said"):
     """The line."""
 
 
+class ScriptProgress(Record, kind="script_progress"):
+    """A script's unfinished line, such as a progress bar, has changed. It is sampled every 2 s."""
+
+    member: str
+    """The agent that runs the script."""
+    text: str
+    """The line so far, or "" once it is finished or erased."""
+
+
 class Agreed(Record, kind="agreed"):
     """The scripts of all agents have agreed on a value."""
 

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, cast
 
+from coterie.agents.user_loop.terminal_lines import TerminalLines
+from coterie.transport.control.messages import ScriptOutput
+
+REDRAW_INTERVAL_S = 2.0
+CHUNK_BYTES = 1 << 16
+MAX_BAR_CHARS = 500
 MAX_LINE_CHARS = 2000
 MAX_LINES_PER_S = 10  # a loop may print after each step
 MAX_HELD_LINES = 100
@@ -81,3 +89,60 @@ class ScriptPrints:
             self._say(line)
         elif self._num_in_second == MAX_LINES_PER_S + 1:
             self._say("… more lines are in this agent's log")
+
+
+class OutputForwarder:
+    r"""Sends the finished lines of one stream at once, and a progress bar at intervals.
+
+    Any thread may write, and `send` is also called from a timer's thread.
+
+    >>> forwarder = OutputForwarder(lambda message: print(message.text), "stdout")
+    >>> forwarder.write(b"loss 0.5\nloss 0.4")
+    loss 0.5
+    >>> forwarder.close()
+    loss 0.4
+    """
+
+    def __init__(self, send: Callable[[ScriptOutput], None], stream: str) -> None:
+        self._send, self._stream = send, stream
+        self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
+        self._terminal, self._lock = TerminalLines(), threading.RLock()
+        self._timer: threading.Timer | None = None
+        self._bar = ""  # as it was last sent
+
+    def write(self, data: bytes) -> None:
+        """Add output, which may end in the middle of a line or a character."""
+        with self._lock:
+            for start in range(0, len(data), CHUNK_BYTES):
+                text = self._decoder.decode(data[start : start + CHUNK_BYTES])
+                self._send_lines(self._terminal.write(text))
+            if self._timer is None and (self._bar or self._terminal.unfinished):
+                self._timer = threading.Timer(REDRAW_INTERVAL_S, self.redraw)
+                self._timer.daemon = True
+                self._timer.start()
+
+    def redraw(self) -> None:
+        """Send the unfinished line if it has changed."""
+        with self._lock:
+            self._cancel_timer()
+            self._send_lines(self._terminal.settle())
+            bar = "  ".join(map(str.strip, self._terminal.unfinished))[-MAX_BAR_CHARS:]
+            if bar != self._bar:
+                self._bar = bar
+                self._send(ScriptOutput(text=bar, stream=self._stream, is_unfinished=True))
+
+    def close(self) -> None:
+        """Send the rest, including a last line that has no line break."""
+        with self._lock:
+            lines = self._terminal.write(self._decoder.decode(b"", final=True))
+            self._send_lines([*lines, *self._terminal.close()])
+            self.redraw()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _send_lines(self, lines: list[str]) -> None:
+        if lines:
+            self._send(ScriptOutput(text="\n".join(lines), stream=self._stream))

@@ -289,10 +289,14 @@ class UserLoopEnded(WireMessage):
 
 
 class ScriptOutput(WireMessage):
-    """A line that the user's own loop printed."""
+    """One or more lines that the user's script printed."""
 
     kind: Literal["script-output"] = "script-output"
     text: str
+    stream: str = ""  # "stdout" or "stderr"; empty for `me.print` and Coterie's own lines
+    is_unfinished: bool = False  # such as a progress bar, which later text replaces
+    # The last committed round, or -1 before training. It is None if only one agent prints this.
+    round: int | None = None
 
 
 class DataWarning(WireMessage):
