@@ -164,3 +164,18 @@ def bind_gloo(address: str) -> None:
             super().__init__(store, rank, size, options)
 
     c10d.ProcessGroupGloo = BoundGloo
+
+
+def never_compiled(function: Method) -> Method:
+    """Keep `torch.compile` from tracing a function, without importing the compiler."""
+    return _until_loaded(function, cast(Any, torch)._disable_dynamo(function))
+
+
+def default_store() -> Any:
+    """Return the store of the default process group."""
+    return torch.distributed.distributed_c10d._get_default_store()
+
+
+def has_used_join(model: nn.Module) -> bool:
+    """Return whether a DDP model has been prepared for uneven inputs with `Join`."""
+    return bool(getattr(getattr(model, "_join_config", None), "enable", False))

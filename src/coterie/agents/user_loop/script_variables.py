@@ -55,25 +55,25 @@ class ScriptVariables:
     """The variables that are visible from a frame of a script that is waiting."""
 
     def __init__(self, frame: FrameType | None) -> None:
-        self._scopes: dict[str, tuple[MutableMapping[str, Any], FrameType | None]] = {}
+        self.scopes: dict[str, tuple[MutableMapping[str, Any], FrameType | None]] = {}
         while frame is not None and frame.f_globals.get("__name__") != "runpy":
             code, module = frame.f_code, frame.f_globals.get("__name__", "")
-            if module == "__main__" or _is_own_file(code.co_filename):
-                self._scopes.setdefault(module, (frame.f_globals, None))
+            if is_own_frame(frame):
+                self.scopes.setdefault(module, (frame.f_globals, None))
                 scope = module if code.co_name == "<module>" else f"{module}.{code.co_qualname}"
-                self._scopes[scope] = frame.f_locals, frame
+                self.scopes[scope] = frame.f_locals, frame
             frame = frame.f_back
 
     def get(self, key: Key) -> Variable | None:
         """Return a variable, which may be unset, or None if its owner does not exist."""
-        owner, frame = self._scopes.get(key[0], (None, None))
+        owner, frame = self.scopes.get(key[0], (None, None))
         for name in key[1:-1]:
             owner, frame = _entries(owner.get(name)) if owner else None, None
         return None if owner is None else Variable(owner, key[-1], frame)
 
     def search(self) -> Iterator[tuple[Key, Any]]:
         """Yield every variable's key and value."""
-        for scope, (owner, _) in self._scopes.items():
+        for scope, (owner, _) in self.scopes.items():
             yield from _walk((scope,), owner)
 
 
@@ -90,7 +90,7 @@ def _entries(value: object) -> dict[str, Any] | None:
     kind = type(value)
     if type(value) is dict:
         return value
-    is_own = kind.__module__ == "__main__" or _is_own_module(kind.__module__)
+    is_own = is_own_module(kind.__module__)
     entries = getattr(value, "__dict__", None) if is_own or kind in _NAMESPACES else None
     return entries if isinstance(entries, dict) else None
 
@@ -98,9 +98,16 @@ def _entries(value: object) -> dict[str, Any] | None:
 _NAMESPACES = (SimpleNamespace, Namespace)
 
 
+def is_own_frame(frame: FrameType) -> bool:
+    """Return whether a frame runs the user's code rather than that of an installed package."""
+    return frame.f_globals.get("__name__") == "__main__" or _is_own_file(frame.f_code.co_filename)
+
+
 @functools.cache
-def _is_own_module(name: str) -> bool:
-    return _is_own_file(getattr(sys.modules.get(name), "__file__", None) or "")
+def is_own_module(name: str) -> bool:
+    """Return whether a module is the user's code rather than part of an installed package."""
+    file = getattr(sys.modules.get(name), "__file__", None)
+    return name == "__main__" or _is_own_file(file or "")
 
 
 @functools.cache
@@ -118,15 +125,22 @@ def _loop_targets(code: CodeType) -> frozenset[str]:
     >>> sorted(_loop_targets(compile("for i, (x, y) in z: step = i", "", "exec")))
     ['i', 'x', 'y']
     """
-    names, is_target = set[str](), False
+    return frozenset(name for names in for_loops(code).values() for name in names)
+
+
+@functools.cache
+def for_loops(code: CodeType) -> dict[range, list[str]]:
+    """Return the bytecode offsets of each `for` statement, and the names that it assigns to."""
+    loops, names, is_target = dict[range, list[str]](), list[str](), False
     for each in dis.get_instructions(code):
         if is_target and each.opname.startswith("STORE_"):
             given = each.argval if isinstance(each.argval, tuple) else (each.argval,)
-            names.update(given[: each.opname.count("STORE_")])  # instructions may be fused
+            names += given[: each.opname.count("STORE_")]  # instructions may be fused
             is_target = "LOAD_" not in each.opname
         elif not each.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
-            is_target = each.opname == "FOR_ITER"
-    return frozenset(names)
+            if is_target := each.opname == "FOR_ITER":
+                names = loops[range(each.offset, each.argval)] = []
+    return loops
 
 
 class WeightCopies:
