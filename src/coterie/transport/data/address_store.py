@@ -64,11 +64,13 @@ class AddressStoreServer:
         while True:
             match self._socket.recv_multipart():
                 case [client, number, operation, *arguments]:
+                    self._waiting.pop(client, None)
                     self._waiting[client] = number, operation, arguments
                     self._answer_all()
 
     def _answer_all(self) -> None:
-        for client, (number, operation, arguments) in list(self._waiting.items()):
+        # The newest request comes first, because it may set a value for which the others wait.
+        for client, (number, operation, arguments) in reversed(list(self._waiting.items())):
             try:
                 answer = self._answer(operation, arguments)
             except ValueError:  # adding to a non-number fails only for that client
@@ -149,6 +151,10 @@ class AddressStore(Store):
     ) -> bytes:
         """Replace a value if it is still the expected one, and return the current value."""
         return self._request(b"compare_set", key, expected_value, desired_value)[0]
+
+    def clone(self) -> AddressStore:
+        """Return this connection, which several threads may share."""
+        return self
 
     def deleteKey(self, key: str) -> bool:
         """Delete a value, and return whether it existed."""
