@@ -179,3 +179,45 @@ def default_store() -> Any:
 def has_used_join(model: nn.Module) -> bool:
     """Return whether a DDP model has been prepared for uneven inputs with `Join`."""
     return bool(getattr(getattr(model, "_join_config", None), "enable", False))
+
+
+def declare_backend(group: Any, name: str, device_types: list[str]) -> None:
+    """Set the backend and the devices that `torch.distributed` reports for a Python group."""
+    world = torch.distributed.distributed_c10d._world
+    world.pg_map[group] = name, world.pg_map[group][1]
+    world.pg_backend_config[group] = ",".join(f"{each}:{name}" for each in device_types)
+    for each in device_types:
+        group._register_backend(torch.device(each), group.BackendType.CUSTOM, None)
+
+
+NativeFuture = torch._C.Future  # the class of the futures that `Future.then` returns
+
+
+def awaited(tensor: Tensor) -> Tensor:
+    """Return the result of a functional collective as a plain tensor, or the tensor itself."""
+    module = sys.modules.get("torch.distributed._functional_collectives")
+    is_pending = module is not None and isinstance(tensor, module.AsyncCollectiveTensor)
+    return cast("Tensor", cast("Any", tensor).wait()) if is_pending else tensor
+
+
+class PrivateGroupMethods:
+    """A mixin that forwards the private methods of `ProcessGroup` to public ones."""
+
+    def _allgather_base(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return self.all_gather_single(*args, **kwargs)
+
+    def _reduce_scatter_base(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return self.reduce_scatter_single(*args, **kwargs)
+
+    def _start_coalescing(self: Any, device: torch.device) -> None:
+        self.start_coalescing()
+
+    def _end_coalescing(self: Any, device: torch.device) -> Any:
+        return self.end_coalescing()
+
+
+class PrivateWorkMethods:
+    """A mixin that forwards the private methods of `Work` to public ones."""
+
+    def _source_rank(self: Any) -> Any:
+        return self.source_rank()

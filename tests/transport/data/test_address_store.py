@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -61,3 +63,14 @@ def test_strangers_neither_read_nor_write(endpoint: str) -> None:
         plain.send_multipart([b"1", b"set", b"ann", b"elsewhere"])
         assert not plain.poll(50)
     assert AddressStore(endpoint).get("ann") == b"here"
+
+
+def test_a_waiting_client_needs_no_further_request_to_get_its_value() -> None:
+    server = AddressStoreServer(HERE)
+    reader, writer = (AddressStore(server.endpoint, timedelta(seconds=30)) for _ in range(2))
+    with ThreadPoolExecutor(1) as threads:
+        value = threads.submit(reader.get, "key")
+        while not (server._waiting or value.done()):
+            time.sleep(0.001)
+        writer.set("key", b"value")
+        assert value.result() == b"value"

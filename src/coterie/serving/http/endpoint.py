@@ -10,15 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.errors import JobError
-
-try:
-    import resource
-except ImportError:  # Windows has no such limit
-    HAS_FILE_LIMIT = False
-else:
-    HAS_FILE_LIMIT = True
-
-MAX_OPEN_FILES = 1 << 16  # Each connection needs one, and the default soft limit is often 1024.
+from coterie.machine.file_limit import allow_many_connections
 
 
 @dataclass(frozen=True)
@@ -46,7 +38,7 @@ class Endpoint:
         """Bind the address, or raise `JobError` if it is taken or the TLS files are invalid."""
         if certificate or key:
             _check_certificate(certificate, key)
-        _allow_many_connections()
+        allow_many_connections()
         sock = _bind(host, port)
         host, port = sock.getsockname()[:2]
         return cls(sock, host, port, certificate, key)
@@ -57,15 +49,6 @@ class Endpoint:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         scheme = "https" if self.certificate else "http"
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}"
-
-
-def _allow_many_connections() -> None:
-    if not HAS_FILE_LIMIT:
-        return
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _bind(host: str, port: int) -> socket.socket:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hmac
 import socket
 import struct
+import sys
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
@@ -99,7 +100,7 @@ class PeerChannel:
             self.await_request()
 
     def write(self, data: memoryview) -> None:
-        """Write a message. The caller must call `await_request` once for it."""
+        """Write a message that is small, or that the receiver is about to read."""
         header = HEADER.pack(len(data))
         for start in range(0, max(1, len(data)), RECORD_BYTES):
             part = data[start : start + RECORD_BYTES]
@@ -116,9 +117,15 @@ class PeerChannel:
 
     def read_into(self, target: memoryview) -> None:
         """Read a requested message that has the size of `target`."""
-        header = self._read_header(len(target))
-        for start in range(0, max(1, len(target)), RECORD_BYTES):
-            self._read_record(target[start : start + RECORD_BYTES], header)
+        self._read_body(target, self._read_header(len(target)))
+
+    def read(self, max_bytes: int) -> memoryview:
+        """Read a message of unknown size."""
+        self._fill(header := memoryview(bytearray(HEADER.size)))
+        if (size := HEADER.unpack(header)[0]) > max_bytes:
+            raise ConnectionError(f"a message has {size} bytes instead of at most {max_bytes}")
+        self._read_body(message := memoryview(bytearray(size)), bytes(header))
+        return message
 
     def read_records(self, num_bytes: int) -> Iterator[memoryview]:
         """Yield a requested message in parts. Each part is overwritten by the next one."""
@@ -128,6 +135,14 @@ class PeerChannel:
             part = self._scratch(size + TAG_BYTES)[:size]
             self._read_record(part, header)
             yield part
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Make a call raise TimeoutError if it receives nothing for this long."""
+        # With `settimeout`, Python would wake up for every packet instead of every record.
+        ms = min(max(1, round(1000 * timeout_s)), 2**31 - 1)
+        timeval = struct.pack("ll", ms // 1000, ms % 1000 * 1000)
+        value = struct.pack("i", ms) if sys.platform == "win32" else timeval
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, value)
 
     def close(self) -> None:
         """Fail the calls that wait at either end. Messages that were written still arrive."""
@@ -140,6 +155,10 @@ class PeerChannel:
         if (size := HEADER.unpack(header)[0]) != num_bytes:
             raise ConnectionError(f"a message has {size} bytes instead of {num_bytes}")
         return bytes(header)
+
+    def _read_body(self, target: memoryview, header: bytes) -> None:
+        for start in range(0, max(1, len(target)), RECORD_BYTES):
+            self._read_record(target[start : start + RECORD_BYTES], header)
 
     def _read_record(self, target: memoryview, header: bytes) -> None:
         if self._cipher is None:
@@ -155,7 +174,10 @@ class PeerChannel:
 
     def _fill(self, target: memoryview) -> None:
         while len(target):
-            num_bytes = self._socket.recv_into(target, 0, WAIT_FOR_ALL)
+            try:
+                num_bytes = self._socket.recv_into(target, 0, WAIT_FOR_ALL)
+            except BlockingIOError:
+                raise TimeoutError("nothing arrived within the time-out") from None
             if not num_bytes:
                 raise ConnectionError("the connection was closed")
             target = target[num_bytes:]

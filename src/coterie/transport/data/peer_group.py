@@ -12,12 +12,16 @@ from queue import SimpleQueue
 
 import torch
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from coterie.transport.data.peer_channel import SMALL_BYTES, PeerChannel
 from coterie.transport.data.peer_mesh import COLLECTIVE, DIRECT, Route
 
 Work = Future[None]
 Calls = SimpleQueue[tuple[Callable[[], None], Work] | None]
+Combine = Callable[[Tensor, Tensor], object]  # updates the first tensor with the second
+
+SERIAL_NUMEL = 1 << 15  # For more values, torch starts threads that would compete with training.
 
 
 class PeerGroup:
@@ -29,28 +33,29 @@ class PeerGroup:
     def __init__(self, rank: int, size: int, channels: Mapping[Route, PeerChannel]) -> None:
         self.rank, self.size, self._channels = rank, size, channels
         self._queues: dict[object, Calls] = {}  # Each queue has its own thread.
+        self._threads: list[threading.Thread] = []
         self._lock, self._is_closed = threading.Lock(), False
 
     def all_reduce(self, vector: Tensor) -> Work:
         """Sum the agents' tensors in place. The result is bitwise identical on all of them."""
         add = self._sum_directly if vector.nbytes <= SMALL_BYTES else self._sum_in_ring
         vector_N = vector.data.view(-1)
-        return self._start(COLLECTIVE, lambda: add(vector_N))
+        return self.start(COLLECTIVE, lambda: add(vector_N))
 
     def all_to_all(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> Work:
         """Send `outgoing[j]` to rank j, and fill `incoming[j]` with what rank j sends."""
-        sources, targets = [*map(_bytes_of, outgoing)], [*map(_bytes_of, incoming)]
-        return self._start(COLLECTIVE, lambda: self._exchange(sources, targets))
+        sources, targets = [*map(bytes_of, outgoing)], [*map(bytes_of, incoming)]
+        return self.start(COLLECTIVE, lambda: self._exchange(sources, targets))
 
     def send(self, peer: int, tensor: Tensor) -> Work:
         """Send a tensor to one rank."""
-        route, data = Route(DIRECT, self.rank, peer), _bytes_of(tensor)
-        return self._start(route, lambda: self._channels[route].send(data))
+        route, data = Route(DIRECT, self.rank, peer), bytes_of(tensor)
+        return self.start(route, lambda: self.channel(route).send(data))
 
     def receive(self, peer: int, tensor: Tensor) -> Work:
         """Fill a tensor with the next one that a rank sends."""
-        route, target = Route(DIRECT, peer, self.rank), _bytes_of(tensor)
-        return self._start(route, lambda: _receive(self._channels[route], target))
+        route, target = Route(DIRECT, peer, self.rank), bytes_of(tensor)
+        return self.start(route, lambda: _receive(self.channel(route), target))
 
     def close(self) -> None:
         """Disconnect, which fails unfinished operations here and on the other agents."""
@@ -58,13 +63,31 @@ class PeerGroup:
             self._is_closed = True
             while self._queues:
                 self._queues.popitem()[1].put(None)
-        for channel in self._channels.values():
+            channels, self._channels = self._channels, {}  # This releases their descriptors.
+        for channel in channels.values():
             channel.close()
+
+    def join(self) -> None:
+        """Wait for a closed group's threads. One that is inside torch at exit aborts Python."""
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join()
+
+    @property
+    def is_own_thread(self) -> bool:
+        """Whether the caller runs in one of the group's threads."""
+        return threading.current_thread() in self._threads
+
+    def channel(self, route: Route) -> PeerChannel:
+        """Return a channel, or raise ConnectionError if the group is closed."""
+        if channels := self._channels:
+            return channels[route]
+        raise ConnectionError("the connection was closed")
 
     def _sum_directly(self, vector_N: Tensor) -> None:
         """Gather the vectors and add them in the order of ranks, which takes one network delay."""
         rows = [torch.empty_like(vector_N) for _ in range(self.size)]
-        self._exchange([_bytes_of(vector_N)] * self.size, [*map(_bytes_of, rows)])
+        self._exchange([bytes_of(vector_N)] * self.size, [*map(bytes_of, rows)])
         vector_N.copy_(sum(rows[1:], rows[0]))
 
     def _sum_in_ring(self, vector_N: Tensor) -> None:
@@ -72,11 +95,12 @@ class PeerGroup:
         chunks = vector_N.tensor_split(self.size)
         for step in range(2 * (self.size - 1)):
             outgoing, incoming = (chunks[(self.rank - step - i) % self.size] for i in (0, 1))
-            sending = self._start_sending(1, _bytes_of(outgoing))
+            sending = self._start_sending(1, bytes_of(outgoing))
             if step < self.size - 1:
-                _receive_and_add(self._from(1), incoming)
+                self._from(1).request()
+                read_and_combine(self._from(1), incoming, Tensor.add_)
             else:
-                _receive(self._from(1), _bytes_of(incoming))
+                _receive(self._from(1), bytes_of(incoming))
             sending.result()
 
     def _exchange(self, sources: Sequence[memoryview], targets: Sequence[memoryview]) -> None:
@@ -99,15 +123,16 @@ class PeerGroup:
             self._to(distance).await_request()
 
     def _to(self, distance: int) -> PeerChannel:
-        return self._channels[Route(COLLECTIVE, self.rank, (self.rank + distance) % self.size)]
+        return self.channel(Route(COLLECTIVE, self.rank, (self.rank + distance) % self.size))
 
     def _from(self, distance: int) -> PeerChannel:
-        return self._channels[Route(COLLECTIVE, (self.rank - distance) % self.size, self.rank)]
+        return self.channel(Route(COLLECTIVE, (self.rank - distance) % self.size, self.rank))
 
     def _start_sending(self, distance: int, data: memoryview) -> Work:
-        return self._start("sender", lambda: self._to(distance).send(data))
+        return self.start("sender", lambda: self._to(distance).send(data))
 
-    def _start(self, queue: object, call: Callable[[], None]) -> Work:
+    def start(self, queue: object, call: Callable[[], None]) -> Work:
+        """Run a function in the background, after the earlier ones of the same queue."""
         work: Work = Future()
         with self._lock:
             if self._is_closed:
@@ -116,7 +141,9 @@ class PeerGroup:
             if queue not in self._queues:
                 calls = self._queues[queue] = SimpleQueue()
                 # A ThreadPoolExecutor would keep the process alive while a peer is silent.
-                threading.Thread(target=self._serve, args=(calls,), daemon=True).start()
+                thread = threading.Thread(target=self._serve, args=(calls,), daemon=True)
+                thread.start()
+                self._threads.append(thread)
             self._queues[queue].put((call, work))
         return work
 
@@ -141,16 +168,19 @@ def _receive(channel: PeerChannel, target: memoryview) -> None:
     channel.read_into(target)
 
 
-def _receive_and_add(channel: PeerChannel, total_N: Tensor) -> None:
-    channel.request()
-    start = 0
+def read_and_combine(channel: PeerChannel, total_N: Tensor, combine: Combine) -> None:
+    """Reduce a message into a vector while it arrives."""
+    start, step_bytes = 0, SERIAL_NUMEL * total_N.itemsize
     for record in filter(None, channel.read_records(total_N.nbytes)):
-        part = torch.frombuffer(record, dtype=total_N.dtype)
-        total_N[start : start + len(part)].add_(part)
-        start += len(part)
+        for offset in range(0, len(record), step_bytes):
+            part = torch.frombuffer(record[offset : offset + step_bytes], dtype=total_N.dtype)
+            combine(total_N[start : start + part.numel()], part)
+            start += part.numel()
 
 
-def _bytes_of(tensor: Tensor) -> memoryview:
+def bytes_of(tensor: Tensor) -> memoryview:
+    """Return the memory of a contiguous tensor, without copying it."""
     # A tensor with at most one element counts as contiguous whatever its strides are.
     flat = tensor.detach().as_strided((tensor.numel(),), (1,))
-    return flat.view(torch.uint8).numpy().data
+    # Calling `numpy` on the tensor itself would forbid resizing its storage, which FSDP does.
+    return from_dlpack(to_dlpack(flat.view(torch.uint8))).numpy().data

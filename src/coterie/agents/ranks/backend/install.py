@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import atexit
 import functools
 import inspect
 import os
+import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 from urllib.parse import parse_qsl, urlparse
 
-from coterie.agents.ranks.backend.choice import COTERIE, NCCL, choose_backend
+from coterie.agents.ranks.backend.choice import COTERIE, GLOO, NCCL, choose_backend
+from coterie.agents.ranks.backend.group import CoterieGroup
+from coterie.agents.ranks.backend.session import Session
+from coterie.agents.ranks.backend.work import run_callbacks_in_order
 from coterie.agents.ranks.contract import RankNetwork
 from coterie.errors import JobError
 from coterie.machine import torch_internals
 from coterie.machine.addresses import is_wildcard, local_address, peer_endpoint
+from coterie.machine.file_limit import allow_many_connections
 from coterie.transport.data.address_store import AddressStore
 from coterie.transport.data.nccl import c10d, interface_of
+from coterie.transport.data.peer_mesh import MeshListener
 
 LOOPBACK = "127.0.0.1"
 FAKE = "fake"  # PyTorch's backend for tracing, which does not communicate
@@ -27,6 +34,11 @@ Arguments = dict[str, Any]
 def install_backend(network: RankNetwork) -> None:
     """Redirect all groups that this process creates. Nothing connects before the first one."""
     factory = _GroupFactory(network)
+    allow_many_connections()
+    if choose_backend(network) == COTERIE:
+        c10d.Backend.register_backend(COTERIE, factory.connect, devices=factory.device_types)
+        run_callbacks_in_order()
+        atexit.register(factory.close)
     torch_internals.replace_rendezvous(factory.rendezvous)
     torch_internals.wrap_group_creation(lambda create: _intercept(create, factory.create))
     initialize = _intercept(c10d.init_process_group, factory.initialize)
@@ -49,6 +61,8 @@ class _GroupFactory:
         self._address = LOOPBACK if network.is_one_machine else network.address
         self._num_worlds = 0  # PyTorch reuses the names of groups after `destroy_process_group`.
         self._connection: AddressStore | None = None
+        self._sessions: weakref.WeakSet[Session] = weakref.WeakSet()
+        self.device_types = list(dict.fromkeys(("cpu", *network.device_types)))
 
     def initialize(self, original: Any, arguments: Arguments) -> None:
         """Replace the arguments that PyTorch would reject before it creates the default group."""
@@ -73,12 +87,26 @@ class _GroupFactory:
         if not arguments["global_ranks_in_group"]:
             self._check_identity(arguments["group_rank"], arguments["group_size"])
             arguments["store"] = self._start_world(arguments["timeout"])
-        return original(**arguments)
+        group, store = original(**arguments)
+        if isinstance(group, CoterieGroup):
+            # Libraries know only PyTorch's backends, and what they do for Gloo suits ours.
+            torch_internals.declare_backend(group, GLOO, self.device_types)
+        return group, store
+
+    def connect(self, store: Any, rank: int, size: int, timeout: timedelta) -> CoterieGroup:
+        """Create a group of Coterie's backend."""
+        network = self._network
+        listener = MeshListener(self._address, network.encrypts, network.coordinator_host)
+        self._sessions.add(session := Session(listener, store, rank, size, timeout))
+        return CoterieGroup(session, store)
+
+    def close(self) -> None:
+        """Close the groups that the script has not destroyed."""
+        for session in list(self._sessions):
+            session.close()
 
     def _replace_backend(self, arguments: Arguments) -> None:
         backend = choose_backend(self._network, arguments.get("backend"), c10d.is_nccl_available())
-        if backend == COTERIE:
-            raise JobError("Real ranks need one machine, or encryption turned off.")
         arguments["backend"] = backend
         if NCCL not in backend:
             arguments["device_id"] = None
@@ -96,7 +124,8 @@ class _GroupFactory:
     def _start_world(self, timeout: timedelta) -> Any:
         store = self._store()
         self._num_worlds += 1
-        self._bind_native_backends(store, timeout)
+        if choose_backend(self._network) != COTERIE:
+            self._bind_native_backends(store, timeout)
         return store
 
     def _bind_native_backends(self, store: Any, timeout: timedelta) -> None:
