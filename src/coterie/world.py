@@ -137,6 +137,7 @@ class World:
     fluctuation: float = 0.0  # relative standard deviation of an agent's time for a round
     time_factors: tuple[tuple[str, float], ...] = ()  # measured over predicted, by kind of round
     allows_timed: bool = True  # whether the job can use rounds that end by the clock
+    main_agent: str = ""  # runs a script's main process, so no plan may leave it out for speed
 
     @cached_property
     def min_spare_bytes(self) -> float:

@@ -340,6 +340,7 @@ def _apply_event(run: Run, event: Event) -> None:
                 version=event["number"], members=tuple(event["members"]), store_endpoint=""
             )
             membership.server.is_used = event.get("by_star", membership.server.is_used)
+            progress.main_agent = event["members"][0]
         case "reach":
             silent = {(event["origin"], host): False for host in event["silent"]}
             membership.dial_results |= silent
@@ -373,6 +374,8 @@ def _apply_plan_event(run: Run, event: Event) -> None:
             run.layout = Layout(tuple(event["names"]), shapes)
             sources = event.get("sources", ())
             run.task_sources = tuple((tuple(tasks), size) for tasks, size in sources)
+        case "main_process":
+            run.progress.earlier_main_agents.append(event["previous"])
         case "owners":
             run.planning.task_owners = dict(event["tasks"])
         case "decision":

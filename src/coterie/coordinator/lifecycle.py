@@ -18,6 +18,7 @@ from coterie.coordinator.decisions.replanning import (
     log_decision_outcome,
     replan_if_better,
 )
+from coterie.coordinator.main_process import complete_output
 from coterie.coordinator.rounds.evaluate_and_save import (
     end_epoch,
     evaluate,
@@ -360,6 +361,7 @@ def finish(run: Run) -> Steps:
         return [*members, *(name for name, state in states.items() if state is Liveness.ALIVE)]
 
     yield Wait(lambda: not alive(), "scripts to end", alive)
+    complete_output(run)
 
 
 AUTO_RESUME_WAIT_S = 20.0  # an automatic resume stops waiting for agents after this much silence

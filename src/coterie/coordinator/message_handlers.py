@@ -19,6 +19,7 @@ from coterie.coordinator.admission import (
 )
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
+from coterie.coordinator.main_process import release_output
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_scores,
@@ -285,6 +286,7 @@ def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
     if len(agents) == 1 and not is_certain and _can_others_continue(run, name):
         run.outbox.send(name, Stop(reason=raised.reason, at_once=True))
         return
+    release_output(run, name)
     text = failure_text(run.job, " and ".join(agents), raised)
     run.fail_after_saving(text, raised.traceback)
 

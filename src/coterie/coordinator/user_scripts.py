@@ -7,7 +7,9 @@ final weights. `Stop(at_once=True)` ends a script immediately.
 from __future__ import annotations
 
 from coterie.config.hidden_secrets import hide_url_secrets
+from coterie.coordinator.main_process import release_output
 from coterie.coordinator.rounds.frozen_weights import send_files
+from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.runs import events
@@ -20,6 +22,7 @@ ScriptMessage = (
     | messages.UserLoopEnded
     | messages.ScriptOutput
     | messages.EpochOrder
+    | messages.IndexMiscounted
     | SharedValue
     | ScriptEndedEarly
     | TrackersWanted
@@ -31,12 +34,13 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
     """Handle a script's message, and raise TrainingError if it ends the run."""
     match message:
         case messages.ScriptOutput():
-            for event in output_events(name, message):
-                run.outbox.log(event)
+            _handle_output(run, name, message)
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
+        case messages.IndexMiscounted():
+            _handle_miscount(run, name, message)
         case SharedValue(collected_in=(version, num_epochs)):
             _collect_value(run, name, message, version, num_epochs)
         case SharedValue():
@@ -54,11 +58,31 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
 
 def output_events(member: str, message: messages.ScriptOutput) -> list[events.Record]:
     """Return the events that show a script's output."""
-    # Errors and libraries' logs may quote a URL with a secret.
-    text = hide_url_secrets(message.text) if message.stream == "stderr" else message.text
+    text = _shown_text(message)
     if message.is_unfinished:
         return [events.ScriptProgress(member=member, text=text)]
     return [events.ScriptOutput(member=member, text=line) for line in text.split("\n")]
+
+
+def _shown_text(message: messages.ScriptOutput) -> str:
+    # Errors and libraries' logs may quote a URL with a secret.
+    return message.text if message.stream in ("", "stdout") else hide_url_secrets(message.text)
+
+
+def _handle_output(run: Run, name: str, message: messages.ScriptOutput) -> None:
+    """Show the output of the main process, and hold that of the other agents."""
+    progress = run.progress
+    if message.round == -1 and run.has_begun:  # A late script repeats what the first ones printed.
+        return
+    progress.main_agent = progress.main_agent or min(run.own_agents or (name,))
+    is_shown = name == progress.main_agent and not run.is_done
+    if message.round is None or not message.stream or (message.is_unfinished and is_shown):
+        for event in output_events(name, message):
+            run.outbox.log(event)
+    elif not message.is_unfinished:
+        progress.output.hold(name, message.round, _shown_text(message).split("\n"))
+        if is_shown:
+            release_output(run, name)
 
 
 def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
@@ -72,6 +96,27 @@ def _compare_order(run: Run, name: str, order: messages.EpochOrder) -> None:
             f"{order.data_epoch + 1}. Give it the same seed on all agents, and do not let it "
             "depend on values that only one agent has."
         )
+
+
+def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> None:
+    """Restart the scripts if their index affects training, since only a new loop can correct it."""
+    problem = (
+        f"An interrupted step was repeated, and the script's loop index `{message.variable}` "
+        "counted it twice."
+    )
+    remedy = "To avoid this, count steps with `step += 1` instead of a `for` statement."
+    if run.is_done or run.stop_reason or not run.speaks_for_all(name):
+        return
+    # The run cannot start the script of a remote agent again.
+    if message.affects_training and not any(map(run.is_remote, run.membership.members)):
+        fall_back_to_checkpoint(run, f"{problem} All scripts restart to correct it. {remedy}")
+    if message.affects_training and run.job.exact:
+        run.fail(f"{problem} Continue from the last checkpoint with --resume. {remedy}")
+        return
+    text = f"{problem} A schedule or a limit that uses this index is one step ahead. {remedy}"
+    if text not in run.progress.script_notes:
+        run.progress.script_notes.append(text)
+        run.outbox.log(events.RunWarning(text=text))
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
@@ -161,7 +206,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     if not message.reason:
         continues = run.has_begun or (run.is_remote(name) and run.own_agents)  # without it
         if not continues and not progress.script_end_reason:
-            log_script_output(run, name, message.output)
+            report_output(run, name, message.output)
             progress.script_end_reason = f"the script of {name} ended"
         return
     warning = f"{name}: {message.reason}"
@@ -175,6 +220,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
 
 def report_output(run: Run, name: str, text: str) -> None:
     """Log the output of a script that ends the run, or keep its traceback for the final error."""
+    release_output(run, name)
     _, traceback = split_traceback(f"\n{text}")
     if traceback:
         run.failure_traceback = run.failure_traceback or traceback

@@ -29,6 +29,7 @@ from coterie.config.task_specs import SeparateSpec
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
@@ -41,7 +42,7 @@ from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
-from coterie.launch.script_exits import ScriptExitWait, warn_of_late_errors
+from coterie.launch.script_exits import ScriptExitWait, show_late_output, warn_of_late_errors
 from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
@@ -163,6 +164,8 @@ class CoordinatorProcess:
             select.select([wakeup_socket], [], [], TICK_S)
             drain(wakeup_socket)
         for name in filter(run.has_final_weights, run.own_agents or ()):
+            if name == run.progress.main_agent and not run.failure:
+                show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
             warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
 
     def _offer_files(self) -> None:
@@ -355,6 +358,7 @@ class CoordinatorProcess:
         stored = StoredEvents(self._run_folder / EVENTS_FILE)
         counts = audit(chain(stored, self._recorder.unwritten_events()))
         results = summary(self.coordinator.run)
+        results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
 
 

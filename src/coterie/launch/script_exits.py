@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, OutputForwarder
+from coterie.coordinator.user_scripts import output_events
 from coterie.planner.listing import format_names
 from coterie.runs.events import Log, RunWarning
+from coterie.transport.control.messages import ScriptOutput
 
 NOTICE_AFTER_S = 10.0
 STOPPED_TIMEOUT_S = 30.0
@@ -41,6 +44,19 @@ class ScriptExitWait:
             self.has_notified = True
             self.log(RunWarning(text=f"Waiting for {what}. Press Ctrl-C twice to end them."))
         return False
+
+
+def show_late_output(agent_log: Path, log: Log) -> None:
+    """Show what threads and exit handlers have printed after their agent left the run."""
+
+    def show(message: ScriptOutput) -> None:
+        for event in output_events(agent_log.stem, message):
+            log(event)
+
+    with suppress(OSError), closing(OutputForwarder(show, "stderr")) as forwarder:
+        own = agent_log.read_bytes().rpartition(JOINED_LINE)[2].replace(b"\r\n", b"\n")
+        late = own.partition(f"{RETURNED_LINE}\n".encode())[2]
+        forwarder.write(late.replace(f"{ENDED_LINE}\n".encode(), b"", 1))
 
 
 def warn_of_late_errors(agent_log: Path, log: Log) -> None:

@@ -59,7 +59,8 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
         "folder": [text_of(summary, "folder")],
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
-    return [(heading, line) for heading, line in lines.items() if line]
+    notes = [("note", text) for text in texts_of(summary, "notes")]
+    return [(heading, line) for heading, line in lines.items() if line] + notes
 
 
 def _guest_texts(summary: Event) -> list[str]:

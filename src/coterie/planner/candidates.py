@@ -239,9 +239,11 @@ def member_sets(world: World) -> Iterable[Members]:
     if world.use_all:
         return islice(_drop_worst(world, everyone, slowest), 1)
     nearby_sets = _drop_worst(world, everyone, farthest)
-    return dict.fromkeys(
-        each for nearby in nearby_sets for each in _drop_worst(world, nearby, slowest)
-    )
+    sets = [each for nearby in nearby_sets for each in _drop_worst(world, nearby, slowest)]
+    if (main := world.main_agent) in everyone:
+        sets += _drop_worst(world, (main,), slowest)
+        sets = [tuple(filter({main, *each}.__contains__, everyone)) for each in sets]
+    return dict.fromkeys(sets)
 
 
 def _drop_worst(

@@ -40,6 +40,8 @@ def reasons(
         yield _explain_left_out(world, priced, chosen)
     elif len(chosen.members) > 1:
         yield from _compare_single_device(feasible, chosen)
+    if world.main_agent in chosen.members and len(world.devices) > 1:
+        yield f"Every plan includes {world.main_agent}, because it writes the script's files."
 
 
 def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:

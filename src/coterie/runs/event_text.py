@@ -336,6 +336,7 @@ _LABELS: Mapping[str, str] = {
     "homes": "placement",
     "kept": "efficiency",
     "approximate": "note",
+    "main_process": "moved",
     "noise": "batch size",
     "offence": "rejected",
     "peak_memory": "memory",
@@ -349,7 +350,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
-    *("approximate", "backup"),
+    *("approximate", "backup", "main_process"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

@@ -134,6 +134,8 @@ class Summary(Record, kind="summary"):
     """The duration of the run."""
     accuracy: float | None = OPTIONAL
     """The metric `accuracy`, if the task has it."""
+    notes: Sequence[str] = OPTIONAL
+    """Sentences that qualify a script's results, such as where its files are."""
     agents: int = OPTIONAL
     """The number of agents."""
     steps: int = OPTIONAL
@@ -847,6 +849,17 @@ class ScriptProgress(Record, kind="script_progress"):
     """The agent that runs the script."""
     text: str
     """The line so far, or "" once it is finished or erased."""
+
+
+class MainProcess(Record, kind="main_process"):
+    """Another agent now runs the script's main process, which prints, logs and writes files."""
+
+    member: str
+    """The agent that has taken over."""
+    previous: str
+    """The agent that ran the main process before."""
+    text: str
+    """A description for the screen."""
 
 
 class Agreed(Record, kind="agreed"):

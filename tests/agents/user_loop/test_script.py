@@ -22,7 +22,6 @@ from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.group_agent import ScriptContext
 from coterie.agents.user_loop.script import run_script
 from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
-from coterie.agents.user_loop.script_output import MAX_LINES_PER_S, ScriptPrints
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.errors import JobError, TrainingError
@@ -496,19 +495,19 @@ def test_a_script_that_refuses_its_arguments_reports_its_output(tmp_path: Path) 
     orders = Orders()
     text = "import argparse\nargparse.ArgumentParser('train.py').parse_args()"
     run(tmp_path, text, orders, "--bogus")
-    (refused,) = orders.sent
+    usage, _, refused = orders.sent
     assert refused.reason == (
         "the script ended by itself with 2: train.py: error: unrecognized arguments: --bogus"
     )
-    assert refused.traceback.startswith("usage: train.py")
+    assert usage.text.startswith("usage: train.py")
 
 
 def test_a_script_that_ends_on_purpose_before_training_is_no_failure(tmp_path: Path) -> None:
     orders = Orders()
     text = "import argparse\nargparse.ArgumentParser('train.py').parse_args()"
     assert run(tmp_path, text, orders, "--help") == "the script ended"
-    unused, bye = orders.sent
-    assert (unused.reason, unused.output.splitlines()[0]) == ("", "usage: train.py [-h]")
+    usage, unused, bye = orders.sent
+    assert (unused.reason, usage.text.splitlines()[0]) == ("", "usage: train.py [-h]")
     assert bye == messages.Goodbye()
 
 
@@ -739,30 +738,3 @@ def test_a_file_that_appears_while_an_idle_agent_saves_is_kept(tmp_path: Path) -
 
     ScriptFiles(lambda: ScriptStatus.BEHIND).write(path, save)
     assert [each.read_text() for each in tmp_path.iterdir()] == ["trained"]
-
-
-def test_lines_wait_until_the_script_is_prepared() -> None:
-    state, shown = {"prepared": False, "first": True}, list[str]()
-    prints = ScriptPrints(lambda: state["prepared"], lambda: state["first"], shown.append)
-    prints.write("loading\n")
-    assert shown == []
-    state["prepared"] = True
-    prints.write("10 %\r20 %\r30 %\n\n")
-    assert shown == ["loading", "30 %"]
-    state["first"] = False
-    prints.write("of another agent\n")
-    state["first"] = True
-    prints.write("again first\n")
-    assert shown[2:] == ["again first"]
-
-
-def test_a_flood_is_cut_with_a_remark() -> None:
-    now_s, shown = [0.0], list[str]()
-    prints = ScriptPrints(lambda: True, lambda: True, shown.append, clock=lambda: now_s[0])
-    for number in range(100):
-        prints.write(f"{number}\n")
-    assert len(shown) == MAX_LINES_PER_S + 1
-    assert "log" in shown[-1]
-    now_s[0] = 1.0
-    prints.write("later\n")
-    assert shown[-1] == "later"

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.registered_state import RegisteredState
 from coterie.errors import JobError, TrainingError
-from coterie.transport.control.messages import SendState
+from coterie.transport.control.messages import IndexMiscounted, SendState
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
 
 INPUTS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -171,7 +171,7 @@ def test_a_loop_that_prefetches_keeps_its_count(when):
 
 def test_a_loop_index_that_cannot_go_back_is_reported():
     survivor, _ = failure(enumerated, 9)
-    assert "variable `index` could not be restored" in survivor.warnings[0]
+    assert IndexMiscounted(variable="index", affects_training=True) in survivor.sent
 
 
 @pytest.mark.parametrize("train", SCRIPTS)
@@ -195,7 +195,9 @@ def evaluated(me):
 
 
 def test_an_index_that_only_the_loss_uses_is_reported_too():
-    assert "`index` counts it twice" in failure(evaluated, 9)[0].warnings[0]
+    assert (
+        IndexMiscounted(variable="index", affects_training=False) in failure(evaluated, 9)[0].sent
+    )
 
 
 def test_a_resumed_script_receives_the_agreed_values_of_finished_epochs():

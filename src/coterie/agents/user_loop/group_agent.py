@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
@@ -31,7 +31,7 @@ from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
 from coterie.agents.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
 from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
-from coterie.agents.user_loop.script_output import MAX_LINE_CHARS
+from coterie.agents.user_loop.script_output import OutputForwarder
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.script_state import LoopState, ScriptState
 from coterie.agents.user_loop.shared_loader import SharedLoader
@@ -237,7 +237,18 @@ class GroupAgent(ScriptAgent):
             self._loop.weigh(weight)
 
     def say(self, text: str, end: str = "\n") -> None:
-        self._context.send(ScriptOutput(text=text[:MAX_LINE_CHARS]))
+        if self._final_status is not None:  # An exit handler can no longer reach the coordinator.
+            print(text, end=end, flush=True)
+            return
+        with closing(OutputForwarder(self.send_output, "")) as forwarder:
+            forwarder.write(f"{text}\n".encode(errors="replace"))
+
+    def send_output(self, message: ScriptOutput) -> None:
+        """Send output with its place in the run, unless the script repeats finished steps."""
+        if self.status is not ScriptStatus.BEHIND:
+            worker = self._worker
+            number = worker.committed_round if worker and worker.membership.members else -1
+            self._context.send(message.model_copy(update={"round": number}))
 
     def agree(self, value: T) -> T:
         if self._loop is None or not self._loop.has_begun:
@@ -487,7 +498,9 @@ class GroupAgent(ScriptAgent):
         """Make the script's state a part of the worker's, and resume both from any checkpoint."""
         if self.restores_loop:
             has_schedulers = bool(self._schedules.parts)
-            self._state = LoopState(self._registered, self.loop, self.warn, has_schedulers)
+            self._state = LoopState(
+                self._registered, self.loop, self.warn, has_schedulers, self._context.send
+            )
             self.loop.handoff.while_waiting = self._state.waiting
         worker.script_state = self._state
         if self._context.files:

@@ -124,19 +124,14 @@ class ObservedState:
         if self._num_steps == 1:
             self._first_values = dict.fromkeys(self._first_values, math.nan)
 
-    def rewind_first_step(self, variables: ScriptVariables) -> list[Key]:
-        """Set back the integers that a repeated first step has advanced. Return loop indices."""
-        indices = []
+    def rewind_first_step(self, variables: ScriptVariables) -> None:
+        """Set back the integers that a repeated first step has advanced."""
         for key, counter in self.counters.items():
-            variable = None if counter.stride else variables.get(key)
+            variable = None if counter.stride or counter.is_loop_index else variables.get(key)
             if variable is None or type(variable.value) is not int:
                 continue
             if variable.value - counter.value in (1, self._accumulate):
-                if counter.is_loop_index:
-                    indices.append(key)
-                else:
-                    variable.assign(counter.value)
-        return indices
+                variable.assign(counter.value)
 
     def load_counters(
         self, variables: ScriptVariables, counters: Mapping[Key, StepCounter]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 import sys
-from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,7 +12,7 @@ from traceback import walk_tb
 from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
 from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext, is_machine_error
-from coterie.agents.user_loop.script_output import MAX_LINE_CHARS, ScriptPrints, capture_output
+from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
 from coterie.errors import CoterieError, quoted
@@ -22,7 +21,6 @@ from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
 
-MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
 MISSING_FILE = (
     ". If this machine lacks the data, copy it here, or create the dataset with "
     "`coterie.shared_dataset` and start the run with --share-data"
@@ -35,11 +33,12 @@ def run_script(context: ScriptContext) -> str:
     Exceptions are reported to the coordinator, which decides whether the other agents continue. If
     they do, this function raises AgentFailed.
     """
-    agent, output = GroupAgent(context), deque[str](maxlen=MAX_OUTPUT_CHARS)
-    prints = ScriptPrints(lambda: agent.things is not None, lambda: agent.is_first, agent.say)
+    agent = GroupAgent(context)
+    prints = ScriptPrints(agent.send_output)
     try:
-        with capture_output(output, prints.write), agent.running():
+        with prints.forwarded(), agent.running():
             _execute_script(context.job, agent)
+        print(RETURNED_LINE, flush=True)
         agent.end()
     except AgentFailed:
         raise
@@ -48,7 +47,7 @@ def run_script(context: ScriptContext) -> str:
             raise
         return _report_failure(context, agent, str(error), "")
     except SystemExit as end:
-        return _handle_exit(context, agent, end.code, "".join(output)[-MAX_OUTPUT_CHARS:].strip())
+        return _handle_exit(context, agent, end.code, prints.last_line)
     except Exception as error:
         is_reported = agent.has_had_batch() or is_machine_error(error)
         if is_reported and agent.end_by(error):
@@ -58,7 +57,7 @@ def run_script(context: ScriptContext) -> str:
         remedy = MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
         reason = f"the script raised {quoted(error)}{remedy}"
         return _report_failure(context, agent, reason, traceback_text)
-    return "the script ended"
+    return ENDED_LINE
 
 
 def _is_missing_file(error: Exception) -> bool:
@@ -67,16 +66,17 @@ def _is_missing_file(error: Exception) -> bool:
 
 
 def _handle_exit(
-    context: ScriptContext, agent: GroupAgent, code: str | int | None, output: str
+    context: ScriptContext, agent: GroupAgent, code: str | int | None, last_line: str
 ) -> str:
     """Report a call of `sys.exit`. Without an exit code it is not an error, as after --help."""
     if code:
-        last_line = f": {output.splitlines()[-1]}" if output and isinstance(code, int) else ""
-        reason = f"the script ended by itself with {code!r}{last_line}"
-        return _report_failure(context, agent, reason, output[-MAX_LINE_CHARS:])
-    context.send(ScriptEndedEarly(output=output))
+        detail = f": {last_line}" if last_line and isinstance(code, int) else ""
+        return _report_failure(
+            context, agent, f"the script ended by itself with {code!r}{detail}", ""
+        )
+    context.send(ScriptEndedEarly())
     context.send(Goodbye())
-    return "the script ended"
+    return ENDED_LINE
 
 
 def _report_failure(

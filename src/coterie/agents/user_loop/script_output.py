@@ -1,94 +1,22 @@
-"""Records what a script prints, and forwards the first agent's lines to the screen."""
+"""Turns the bytes that a script prints into messages for the screen of the run."""
 
 from __future__ import annotations
 
 import codecs
-import sys
 import threading
-import time
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from typing import Any, cast
+from contextlib import ExitStack, closing, contextmanager
 
 from coterie.agents.user_loop.terminal_lines import TerminalLines
+from coterie.machine.output_capture import NATIVE, capture_output
 from coterie.transport.control.messages import ScriptOutput
 
 REDRAW_INTERVAL_S = 2.0
 CHUNK_BYTES = 1 << 16
 MAX_BAR_CHARS = 500
-MAX_LINE_CHARS = 2000
-MAX_LINES_PER_S = 10  # a loop may print after each step
-MAX_HELD_LINES = 100
-
-
-class _TeeStream:
-    """A stream that also passes its text to callbacks."""
-
-    def __init__(self, stream: Any, *receivers: Callable[[str], None]) -> None:
-        self._stream, self._receivers = stream, receivers
-
-    def write(self, text: str) -> int:
-        for receive in self._receivers:
-            receive(text)
-        return int(self._stream.write(text))
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
-
-
-@contextmanager
-def capture_output(captured: deque[str], show: Callable[[str], None]) -> Iterator[None]:
-    """Record stdout and stderr without suppressing them, and pass stdout to `show`."""
-    out = _TeeStream(sys.stdout, captured.append, show)
-    err = _TeeStream(sys.stderr, captured.append)
-    with redirect_stdout(cast(Any, out)), redirect_stderr(cast(Any, err)):
-        yield
-
-
-class ScriptPrints:
-    """Buffers a script's output, and forwards it once the script has called `me.prepare`.
-
-    A script that ends before that reports its output by itself.
-
-    >>> shown = []
-    >>> prints = ScriptPrints(lambda: True, lambda: True, shown.append, clock=lambda: 0.0)
-    >>> prints.write("loss 0.5\\nloss")
-    >>> prints.write(" 0.4\\n")
-    >>> shown
-    ['loss 0.5', 'loss 0.4']
-    """
-
-    def __init__(
-        self,
-        is_prepared: Callable[[], bool],
-        is_first: Callable[[], bool],
-        say: Callable[[str], None],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._is_prepared, self._is_first = is_prepared, is_first
-        self._say, self._clock = say, clock
-        self._rest, self._held = "", list[str]()
-        self._second_began_s, self._num_in_second = clock(), 0
-
-    def write(self, text: str) -> None:
-        """Add text, which may end in the middle of a line."""
-        *lines, self._rest = (self._rest + text).split("\n")
-        self._held = [*self._held, *lines][-MAX_HELD_LINES:]
-        if self._held and self._is_prepared():
-            lines, self._held = self._held, []
-            for line in lines if self._is_first() else ():
-                self._show(line.rpartition("\r")[2])  # a progress bar writes over itself
-
-    def _show(self, line: str) -> None:
-        now_s = self._clock()
-        if now_s >= self._second_began_s + 1.0:
-            self._second_began_s, self._num_in_second = now_s, 0
-        self._num_in_second += 1
-        if line.strip() and self._num_in_second <= MAX_LINES_PER_S:
-            self._say(line)
-        elif self._num_in_second == MAX_LINES_PER_S + 1:
-            self._say("… more lines are in this agent's log")
+MAX_QUOTED_CHARS = 2000
+# In an agent's log, the output of exit handlers follows the first line and surrounds the second.
+RETURNED_LINE, ENDED_LINE = "the script has reached its last line", "the script ended"
 
 
 class OutputForwarder:
@@ -146,3 +74,49 @@ class OutputForwarder:
     def _send_lines(self, lines: list[str]) -> None:
         if lines:
             self._send(ScriptOutput(text="\n".join(lines), stream=self._stream))
+
+
+class ScriptPrints:
+    """Forwards all output of a script that runs in this process."""
+
+    def __init__(self, send: Callable[[ScriptOutput], None]) -> None:
+        self._send = send
+        self._muted_threads: set[int] = set()
+        self.last_line = ""
+
+    @contextmanager
+    def forwarded(self) -> Iterator[None]:
+        """Forward what is printed within this block."""
+        streams = {name: OutputForwarder(self._note, name) for name in ("stdout", "stderr", NATIVE)}
+
+        def receive(stream: str, data: bytes) -> None:
+            if threading.get_ident() not in self._muted_threads:
+                streams[stream].write(data)
+
+        with ExitStack() as stack:
+            for forwarder in streams.values():
+                stack.enter_context(closing(forwarder))
+            with capture_output(receive), self._without_thread_errors():
+                yield
+
+    def _note(self, message: ScriptOutput) -> None:
+        if not message.is_unfinished and (text := message.text.strip()):
+            self.last_line = text.rpartition("\n")[2][-MAX_QUOTED_CHARS:]
+        self._send(message)
+
+    @contextmanager
+    def _without_thread_errors(self) -> Iterator[None]:
+        """Leave out the tracebacks of threads, which `errors_on_screen` sends from every agent."""
+
+        def report_muted(details: threading.ExceptHookArgs) -> None:
+            self._muted_threads.add(threading.get_ident())
+            try:
+                report(details)
+            finally:
+                self._muted_threads.discard(threading.get_ident())
+
+        report, threading.excepthook = threading.excepthook, report_muted
+        try:
+            yield
+        finally:
+            threading.excepthook = report

@@ -25,6 +25,7 @@ from coterie.agents.user_loop.registered_state import RegisteredState
 from coterie.agents.user_loop.script_variables import Key, ScriptVariables
 from coterie.training.serialization import copy_to_cpu
 from coterie.training.user_loop import LoopEnded, StepSkipped
+from coterie.transport.control.messages import IndexMiscounted
 
 # The positions at which a script waits. A repeated step is one that a failure has interrupted.
 IN_STEP, IN_REPEATED_STEP, BEFORE_BATCH, ENDED = "step", "repeated-step", "batch", "ended"
@@ -32,10 +33,6 @@ NOT_RESTORED_WARNING = (
     "The script's variable `{name}` could not be restored after a failure or a resume, so it may "
     "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
     "and create moving averages before the first epoch."
-)
-REPEATED_INDEX_WARNING = (
-    "An interrupted step is repeated, so the script's loop index `{name}` counts it twice. If "
-    "training depends on that index, count steps with `step += 1` instead."
 )
 RESTARTED_RATE_WARNING = (
     "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
@@ -93,9 +90,11 @@ class LoopState(ScriptState):
         loop: ScriptLoop,
         warn: Callable[[str], None],
         has_schedulers: bool,
+        send: Callable[[IndexMiscounted], None],
     ) -> None:
         super().__init__(registered)
         self._loop, self._warn, self._has_schedulers = loop, warn, has_schedulers
+        self._send = send
         self._observed = ObservedState(loop.model, loop.accumulate)
         self._position = BEFORE_BATCH
         self._frame: FrameType | None = None  # set while the script waits
@@ -266,10 +265,9 @@ class LoopState(ScriptState):
         is_repeated = state["position"] == IN_REPEATED_STEP
         self.num_agreed[self._step["epoch"] + 1] = self._step["agreed"][not is_repeated]
         for key in self._observed.load_counters(variables, counters):
-            if counters[key].scope == "run" or self._sets_rate_in_epochs:
+            is_checked_later = is_repeated and counters[key].is_loop_index and variables.get(key)
+            if not is_checked_later and (counters[key].scope == "run" or self._sets_rate_in_epochs):
                 self._warn_of(key)
-            elif is_repeated and counters[key].is_loop_index:
-                self._warn_of_index(key)
         if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
             self._registered.load_state_dict(state["registered"])
             self._observed.load_results(variables, state["results"])
@@ -284,8 +282,8 @@ class LoopState(ScriptState):
         assert state is not None
         results = state["results"]
         if state["position"] == IN_REPEATED_STEP:
-            for key in self._observed.rewind_first_step(variables):
-                self._warn_of_index(key)
+            self._observed.rewind_first_step(variables)
+            self._check_indices(state, variables)
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
             results = [each for each in results if each[0] not in state["reassigned"]]
         else:
@@ -298,10 +296,15 @@ class LoopState(ScriptState):
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
 
-    def _warn_of_index(self, key: Key) -> None:
-        order = self._loop.order
-        if order is None or not order.keeps_plain_batches:  # the DDP adapter corrects the index
-            self._warn(REPEATED_INDEX_WARNING.format(name=key[-1]))
+    def _check_indices(self, state: State, variables: ScriptVariables) -> None:
+        """Report the loop indices that are higher in a repeated step than in the first attempt."""
+        has_new_rate = self._read_settings() != state["step"]["settings"]
+        for key, fields in state["counters"]:
+            counter, variable = StepCounter(**fields), variables.get(key)
+            value = variable.value if variable and counter.is_loop_index else None
+            if type(value) is int and value > counter.value:
+                matters = counter.scope == "run" or (has_new_rate and self._sets_rate_in_epochs)
+                self._send(IndexMiscounted(variable=key[-1], affects_training=matters))
 
     @property
     def _sets_rate_in_epochs(self) -> bool:

@@ -27,6 +27,7 @@ from coterie.coordinator.decisions.preferences import (
     refine_first_decision,
 )
 from coterie.coordinator.decisions.timed_support import timed_refusal
+from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.planning import Measurements, PlanningState
@@ -152,7 +153,7 @@ def plannable_world(run: Run) -> World:
 
 
 def _allowed_world(run: Run) -> World:
-    return replace(run.world, allows_timed=not timed_refusal(run))
+    return replace(run.world, allows_timed=not timed_refusal(run), main_agent=required_agent(run))
 
 
 def apply_trial_results(measurements: Measurements, decision: Decision, now_s: float) -> Decision:

@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.main_process import follow_group
 from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
@@ -75,6 +76,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
     if not membership.is_aborted:
         fetch_frozen_nearby(run)
+        follow_group(run)
 
 
 def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:

@@ -10,6 +10,7 @@ from typing import Any
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.coordinator.state.shown_output import ShownOutput
 from coterie.coordinator.state.uploads import Uploads
 from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint_writer import CheckpointData
@@ -51,6 +52,10 @@ class TrainingProgress:
         self.ended_guests: set[str] = set()
         self.finished_guests: set[str] = set()  # those of them that were told to leave
         self.late_members: set[str] = set()  # that joined the group during training
+        self.main_agent = ""  # which runs the script's main process
+        self.earlier_main_agents: list[str] = []
+        self.script_notes: list[str] = []  # warnings that the summary repeats
+        self.output = ShownOutput()
         self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
         self.collected_values = CollectedValues()
         self.script_end_reason = ""  # once a loop has ended

@@ -196,7 +196,15 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
     share = dynamic_step_shares if strategy.has_dynamic_steps else exact_shares
     shares = share(world.batch, world.devices)
     needs_all = world.use_all or sum(map(bool, shares.values())) < strategy.min_members
-    return shares_with_all(shares, world.devices) if needs_all else shares
+    return _with_main_agent(shares_with_all(shares, world.devices) if needs_all else shares, world)
+
+
+def _with_main_agent(shares: dict[str, int], world: World) -> dict[str, int]:
+    """Give a script's main agent at least one sample, which keeps it in the group."""
+    if shares.get(main := world.main_agent) != 0 or world.device(main).max_batch < 1:
+        return shares
+    largest = max(shares, key=shares.__getitem__)
+    return {**shares, main: 1, largest: shares[largest] - 1}
 
 
 def predict_equal_shares(world: World, layout: Layout, strategy: Strategy) -> Option:

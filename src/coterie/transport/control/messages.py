@@ -293,10 +293,18 @@ class ScriptOutput(WireMessage):
 
     kind: Literal["script-output"] = "script-output"
     text: str
-    stream: str = ""  # "stdout" or "stderr"; empty for `me.print` and Coterie's own lines
+    stream: str = ""  # such as "stdout"; empty for `me.print` and Coterie's own lines
     is_unfinished: bool = False  # such as a progress bar, which later text replaces
     # The last committed round, or -1 before training. It is None if only one agent prints this.
     round: int | None = None
+
+
+class IndexMiscounted(WireMessage):
+    """The index of a script's `for` statement has counted a repeated step twice."""
+
+    kind: Literal["index-miscounted"] = "index-miscounted"
+    variable: str
+    affects_training: bool  # It counts the steps of the run, or the learning rate has followed it.
 
 
 class DataWarning(WireMessage):
@@ -527,6 +535,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
+    | IndexMiscounted
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder,
     _BY_KIND,

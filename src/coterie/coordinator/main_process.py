@@ -1,0 +1,87 @@
+"""Follows which agent runs a script's main process, which prints, logs and writes its files."""
+
+from __future__ import annotations
+
+from coterie.coordinator.state.run_state import Run
+from coterie.runs import events
+
+LOST_STATE_NOTE = (
+    "State that only the earlier main process kept, such as a moving average, may be lost. To keep "
+    "such state, update it in every process, and declare it with "
+    "accelerator.register_for_checkpointing, in a callback's state, or with me.register_state."
+)
+
+
+def required_agent(run: Run) -> str:
+    """Return the agent that every plan must include, or "" if there is none.
+
+    An idle agent passes over the steps that others train, so it could neither write their
+    checkpoints nor update state that only the main process keeps.
+    """
+    if run.job.script is None:
+        return ""
+    names = (*run.membership.group.members, *sorted(run.planning.left_out))
+    first = min(filter(run.membership.members.__contains__, names), key=run.is_remote, default="")
+    return first if run.has_begun or run.is_local(first) else ""
+
+
+def follow_group(run: Run) -> None:
+    """Give the role to the first member of a group that has just formed, and report a change."""
+    group, progress = run.membership.group, run.progress
+    if run.job.script is None or group.only_probes:
+        return
+    name = group.members[0]
+    if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:
+        text = f"The script's main process moves from {progress.main_agent} to {name}."
+        if run.own_agents is None or run.is_remote(name) or run.is_remote(progress.main_agent):
+            text += f" From now on, it writes its files {_place(run, name)}."
+        progress.earlier_main_agents.append(progress.main_agent)
+        run.outbox.log(events.MainProcess(member=name, previous=progress.main_agent, text=text))
+    progress.main_agent = name
+    release_output(run, name)
+
+
+def release_output(run: Run, name: str) -> None:
+    """Show what an agent has printed and no other agent has shown."""
+    for line in () if run.is_done else run.progress.output.release(name):
+        run.outbox.log(events.ScriptOutput(member=name, text=line))
+
+
+def complete_output(run: Run) -> None:
+    """Show another agent's last lines if the main process was lost after training."""
+    if _is_lost(run):
+        for name in [m for m in run.membership.group.members if run.has_final_weights(m)][:1]:
+            release_output(run, name)
+
+
+def summary_notes(run: Run) -> list[str]:
+    """Say where the script's files are, and what a change of its main process may have cost."""
+    name, earlier = run.progress.main_agent, run.progress.earlier_main_agents
+    notes = [*run.progress.script_notes]
+    if run.job.script is None or not run.has_begun or not name:
+        return []
+    if earlier:
+        path = " to ".join([*earlier[-3:], name])
+        notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
+    elif run.is_auto_resumed:
+        notes.append(f"The script was restarted after a failure. {LOST_STATE_NOTE}")
+    if not all(map(run.is_local, (name, *earlier))):
+        last, *others = dict.fromkeys(_place(run, each) for each in (name, *earlier))
+        before = f" Earlier files are {', and '.join(others)}." if others else ""
+        notes.append(f"The script's main process wrote its last files {last}.{before}")
+    if _is_lost(run):
+        notes.append(
+            f"{name} was lost before its script ended, so the files that the main process writes "
+            "after training may be missing. Run the command again with --resume to write them."
+        )
+    return notes
+
+
+def _is_lost(run: Run) -> bool:
+    return run.is_ending and not run.has_final_weights(run.progress.main_agent)
+
+
+def _place(run: Run, name: str) -> str:
+    if run.is_local(name):
+        return "on this machine"
+    return f"on the machine of {name}, relative to the folder in which that agent was started"

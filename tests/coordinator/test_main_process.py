@@ -1,0 +1,112 @@
+"""The main process of a script stays on the user's machine, and its output is shown once."""
+
+import pytest
+
+from coterie.coordinator.main_process import summary_notes
+from coterie.transport.control import messages
+from tests.support.coordinator_harness import SCRIPT_JOB
+
+
+@pytest.fixture
+def start(harness):
+    def create(own_agents="ab", **settings):
+        h = harness(2, **{**SCRIPT_JOB, **settings})
+        h.num_script_epochs, h.run.own_agents = 5, list(own_agents)
+        return h
+
+    return create
+
+
+def train(h):
+    h.connect().run_until(lambda: h.run.progress.ledger.committed)
+    return h
+
+
+def say(h, name, text, round_number):
+    h.send(name, messages.ScriptOutput(text=text, stream="stdout", round=round_number))
+
+
+def shown(h):
+    return [event["text"] for event in h.events_of("said")]
+
+
+@pytest.mark.parametrize("own_agents", ["a", "b", "ab"])
+@pytest.mark.parametrize("is_slow_from_start", [True, False])
+def test_no_plan_leaves_out_the_main_process(start, own_agents, is_slow_from_start):
+    h, main = start(own_agents, strategy="auto"), own_agents[0]
+    h.connect() if is_slow_from_start else train(h)
+    h.sample_s[main] = 0.1
+    h.run_to_end()
+    assert {members[0] for members in h.memberships} == {main}
+    assert all(times == {1} for times in h.times_trained().values())
+    assert summary_notes(h.run) == []
+
+
+def test_a_takeover_says_where_the_files_are_and_what_may_be_lost(start):
+    h = train(start("a"))
+    h.kill("a")
+    h.run_to_end()
+    assert "on the machine of b" in h.events_of("main_process", member="b")[0]["text"]
+    state, files = summary_notes(h.run)
+    assert "moving average" in state
+    assert "last files on the machine of b" in files
+    assert "Earlier files are on this machine" in files
+
+
+def test_the_role_returns_to_the_users_machine(start):
+    h = train(start("a"))
+    h.kill("a")
+    h.run_until(lambda: h.events_of("main_process"))
+    h.connect("a").run_to_end()
+    assert [event["member"] for event in h.events_of("main_process")] == ["b", "a"]
+
+
+def test_a_successor_adds_only_the_lines_that_were_missing(start):
+    h = train(start())
+    say(h, "b", "loss 0.52", 1)
+    say(h, "b", "loss 0.4\naccuracy 0.9", 2)
+    say(h, "a", "loss 0.5", 1)
+    say(h, "a", "only in the main process\nloss 0.41", 2)
+    h.kill("a")
+    h.run_until(lambda: h.events_of("main_process"))
+    h.connect("a")
+    say(h, "a", "loading data", -1)
+    say(h, "b", "same\nsame", 3)
+    assert shown(h)[2:] == ["loss 0.41", "accuracy 0.9", "same", "same"]
+
+
+def test_a_main_process_that_is_lost_after_training_is_reported(start):
+    h = start()
+    h.connect().run_until_sent(messages.Stop)
+    say(h, "b", "test accuracy 0.9", 100)
+    h.kill("a")
+    h.run_to_end()
+    assert shown(h) == ["test accuracy 0.9"]
+    assert "may be missing" in summary_notes(h.run)[-1]
+
+
+def test_the_first_script_that_fails_completes_the_output(start):
+    h = start()
+    h.send_hello("a")
+    h.send_hello("b")
+    say(h, "a", "loading", -1)
+    say(h, "b", "loading\nno rows", -1)
+    h.send("b", messages.JobRefused(reason="the script raised ValueError"))
+    say(h, "a", "no rows", -1)
+    assert shown(h) == ["loading", "no rows"]
+
+
+@pytest.mark.parametrize(
+    ("own_agents", "is_exact", "matters", "outcome"),
+    [
+        ("ab", False, True, "restart"),
+        ("a", True, True, "failure"),
+        ("a", False, True, "note"),
+        ("ab", True, False, "note"),
+    ],
+)
+def test_a_miscounted_index_is_corrected_or_reported(start, own_agents, is_exact, matters, outcome):
+    h = train(start(own_agents, exact=is_exact))
+    h.send("a", messages.IndexMiscounted(variable="step", affects_training=matters))
+    assert h.run.is_model_lost == (outcome == "restart")
+    assert "`step`" in (summary_notes(h.run)[0] if outcome == "note" else h.run.failure)
