@@ -1,0 +1,1 @@
+"""Coordinates a script that runs as real ranks. Loads no torch."""

@@ -1,0 +1,277 @@
+"""Coordinates real ranks: starts them together, and starts all of them again if one is lost.
+
+A new rank issues other collectives than one that has been training, so no rank can rejoin alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from coterie.config.job import Job
+from coterie.coordinator.ranks.attempts import check_memory, start_attempt
+from coterie.coordinator.ranks.failures import find_failure
+from coterie.coordinator.ranks.run_state import Attempt, RanksRun
+from coterie.coordinator.state.agents import (
+    EVICT_AFTER_S,
+    AgentRecord,
+    FailureDetector,
+    Liveness,
+    torch_mismatch,
+)
+from coterie.coordinator.state.base_run import BaseCoordinator
+from coterie.coordinator.user_scripts import output_events
+from coterie.coordinator.waits import Wait, WaitMonitor
+from coterie.machine.child_process import MAX_RESTARTS
+from coterie.runs import events
+from coterie.runs.checkpoint_writer import ResumeState
+from coterie.transport.control import messages
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
+from coterie.transport.control.rank_messages import RankOrder, RanksSaved, RankStatus
+
+REPEAT_S = 2.0  # between equal orders
+SETTLE_S = 1.0  # The cause of a failure may be reported this much later than its consequences.
+SILENCE_S = 10.0  # An agent is lost after this silence if ranks have failed, or are about to start.
+LEAVE_S = 20.0  # Schedulers usually allow 30 s between SIGTERM and SIGKILL.
+SCRIPT_ENDED = "the script ended"
+
+
+class RanksCoordinator(BaseCoordinator[RanksRun]):
+    """Coordinates one run. With `past_events`, it takes over the ranks of a killed coordinator."""
+
+    def __init__(
+        self,
+        job: Job,
+        num_agents: int,
+        resume: ResumeState | None = None,
+        past_events: Iterable[Mapping[str, Any]] = (),
+    ) -> None:
+        self.run = run = RanksRun(job, num_agents, resume)
+        self._waits = WaitMonitor(run.membership, run.outbox)
+        self._sent: dict[str, tuple[RankOrder, float]] = {}
+        self._leave_by_s: dict[str, float] = {}
+        self._cause = ""  # of the end of the previous attempt
+        self._idle_since_s = 0.0
+        self._most_steps = self._num_fruitless = 0
+        for event in past_events:
+            if event["kind"] == "ranks":
+                run.attempt = Attempt(event["attempt"], event["ranks"])
+                run.num_attempts, run.home = event["attempt"], run.attempt.agent_of(0)
+                run.has_begun = True
+            elif event["kind"] == "progress":
+                run.elapsed_before_s = event["elapsed_s"]
+
+    def start(self, now_s: float) -> None:
+        """Start the clock."""
+        run = self.run
+        run.now_s = run.started_s = self._idle_since_s = now_s
+        run.training_began_s = now_s - run.elapsed_before_s
+        self._await_agents()
+
+    def receive(self, name: str, message: Any, now_s: float) -> None:
+        """Handle a message from an agent."""
+        run = self.run
+        run.now_s = now_s
+        if isinstance(message, messages.Hello):
+            self._admit(message)
+        elif name in run.membership.members:
+            run.membership.members[name].detector.record(now_s)
+            try:
+                self._handle_message(name, message)
+            except BadMessage as error:
+                self.reject(name, str(error), now_s)
+
+    def handle_loss(self, name: str, reason: str, now_s: float) -> None:
+        run, attempt = self.run, self.run.attempt
+        run.now_s = now_s
+        for known in (run.statuses, self._sent, self._leave_by_s):
+            known.pop(name, None)
+        if run.membership.members.pop(name, None) and not run.is_done:
+            run.outbox.log(events.Agent(member=name, state="lost", reason=reason))
+        has_work = attempt and set(attempt.ranks.get(name, ())) - attempt.exits.keys()
+        if attempt and has_work and name not in attempt.lost_agents:
+            attempt.lost_agents.append(name)
+
+    def tick(self, now_s: float) -> None:
+        """Check for failures, and do whatever else is due."""
+        run = self.run
+        run.now_s = now_s
+        is_training = run.attempt is not None and run.attempt.failed_at_s is None
+        for name in {*run.membership.members, *(run.attempt.ranks if run.attempt else ())}:
+            silence_s = now_s - max(run.started_s, run.membership.last_sign_s(name))
+            if silence_s > (EVICT_AFTER_S if is_training else SILENCE_S):
+                run.outbox.evicted += {name} & run.membership.members.keys()
+                self.handle_loss(name, f"silent for {silence_s:.1f} s", now_s)
+        for name, deadline_s in [*self._leave_by_s.items()]:
+            if now_s >= deadline_s and not self._should_stop:
+                run.outbox.send(name, messages.Dismissal())
+                self.handle_loss(name, messages.LeaveRequest.REASON, now_s)
+        self._advance()
+
+    # -- messages ---------------------------------------------------------------------------------
+
+    def _admit(self, hello: messages.Hello) -> None:
+        run, members = self.run, self.run.membership.members
+        others = (each.hello for each in members.values())
+        run.say_once(events.RunWarning(text=torch_mismatch(hello, others)))
+        members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
+        run.outbox.log(
+            events.Agent(member=hello.name, state="ready", cores=hello.cores, pid=hello.pid)
+        )
+        run.outbox.send(hello.name, run.make_welcome(hello.name))
+        if run.attempt and run.attempt.orders and hello.name not in run.attempt.ranks:
+            text = f"{hello.name} stands by. It can get ranks after a failure or a resume."
+            run.say_once(events.ScriptMode(text=text))
+
+    def _handle_message(self, name: str, message: Any) -> None:
+        run, attempt = self.run, self.run.attempt
+        match message:
+            case RankStatus():
+                self._handle_status(name, message)
+            case messages.StateChunk() | FileOffer() if attempt and name == run.home:
+                if message.ticket == attempt.number:
+                    run.add_file(attempt, message)
+            case RanksSaved() if attempt and (name, message.attempt) == (run.home, attempt.number):
+                run.add_snapshot(attempt, message)
+                self._leave_by_s = dict.fromkeys(self._leave_by_s, run.now_s)
+            case messages.ScriptOutput():
+                for event in output_events(name, message):
+                    run.outbox.log(event)
+            case messages.DataWarning():
+                run.say_once(events.RunWarning(text=message.text))
+            case messages.LeaveRequest() if name not in self._leave_by_s:
+                is_needed = attempt and attempt.first_step_s is not None and name in attempt.ranks
+                can_save = bool(is_needed) and not run.progress.why_not_restorable
+                run.is_save_requested |= can_save
+                self._leave_by_s[name] = run.now_s + LEAVE_S * can_save
+            case messages.JobRefused() | messages.CodeRaised() if not run.is_remote(name):
+                run.fail(f"{name}: {message.reason}")
+            case messages.Goodbye() | messages.JobRefused() | messages.CodeRaised():
+                self.handle_loss(name, message.reason or "it left", run.now_s)
+
+    def _handle_status(self, name: str, status: RankStatus) -> None:
+        run, attempt, device = self.run, self.run.attempt, self.run.device_type(name)
+        run.statuses[name] = status
+        run.rank_bytes[device] = max(run.rank_bytes.get(device, 0), status.rank_bytes)
+        if attempt is None or name not in attempt.ranks:
+            return
+        if status.attempt != attempt.number:
+            if not attempt.orders and name not in attempt.lost_agents:
+                attempt.lost_agents.append(name)  # Its ranks ended with the earlier coordinator.
+            return
+        attempt.exits |= {r: end for r, end in status.exits.items() if r in attempt.ranks[name]}
+        if name == run.home:
+            attempt.stop_reason = status.stop_reason
+            run.say_once(events.ScriptMode(text=status.backend))
+            if status.progress is not None:
+                run.record_progress(attempt, status.progress)
+
+    # -- attempts ---------------------------------------------------------------------------------
+
+    @property
+    def _should_stop(self) -> bool:
+        return bool(self.run.stop_reason or self.run.reached_limit())
+
+    def _advance(self) -> None:
+        run = self.run
+        if not run.is_done and run.attempt is not None:
+            self._follow(run.attempt)
+        elif not run.is_done:
+            self._start_if_ready()
+        if not run.is_done:
+            self._send_orders()
+
+    def _await_agents(self) -> None:
+        run = self.run
+        reason = "agents to run the ranks" if run.num_attempts else f"{run.num_agents} agents"
+        self._waits.begin(Wait(lambda: run.attempt is not None, reason), run.now_s)
+
+    def _start_if_ready(self) -> None:
+        run, members = self.run, self.run.membership.members
+        if self._should_stop:
+            self._end(run.reached_limit())
+            return
+        starting = {*(run.own_agents or ()), *members} - run.statuses.keys()
+        if not run.num_attempts:  # These may still run the script that has asked for ranks.
+            starting.update(run.membership.loading_names)
+        silence_s = run.now_s - max(self._idle_since_s, run.membership.last_sign_s(*starting))
+        if run.num_attempts:
+            is_ready = bool(run.statuses) and (not starting or silence_s > SILENCE_S)
+        else:
+            is_ready = len(run.statuses) >= run.num_agents and not any(map(run.is_local, starting))
+        states = {members[name].detector.liveness(run.now_s) for name in run.statuses}
+        if is_ready and states == {Liveness.ALIVE}:
+            self._waits.end(run.now_s)
+            start_attempt(run, self._cause)
+        elif not is_ready and silence_s > (timeout_s := run.job.agents.join_timeout_s):
+            run.fail(
+                f"Only {len(run.statuses)} of {run.num_agents} agents joined within {timeout_s:g} "
+                "s. Start the others with `coterie join`, or raise `agents.join_timeout_s`."
+            )
+        else:
+            self._waits.report(run.now_s)
+
+    def _follow(self, attempt: Attempt) -> None:
+        run = self.run
+        attempt.num_save_requests += run.is_save_requested
+        run.is_save_requested = False
+        if attempt.stop_reason and 0 in attempt.exits and not attempt.exits[0].code:
+            self._end(run.reached_limit() or attempt.stop_reason)
+        elif attempt.lost_agents or any(end.code for end in attempt.exits.values()):
+            failed_s = attempt.failed_at_s = attempt.failed_at_s or run.now_s
+            members = run.membership.members
+            heard_s = [members[n].detector.last_heard_s for n in attempt.ranks if n in members]
+            if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S:
+                self._handle_failure(attempt)
+        elif len(attempt.exits) == run.job.num_ranks:
+            run.has_begun = True
+            self._end(SCRIPT_ENDED)
+        elif self._should_stop:
+            if attempt.first_step_s is None and attempt.orders:
+                self._end(run.reached_limit())
+        elif not attempt.exits and run.statuses and (cause := check_memory(run, attempt)):
+            self._abandon(cause)
+
+    def _handle_failure(self, attempt: Attempt) -> None:
+        run, failure = self.run, find_failure(self.run, attempt)
+        has_advanced = run.progress.num_steps > self._most_steps
+        self._most_steps = max(self._most_steps, run.progress.num_steps)
+        self._num_fruitless = 1 if has_advanced else self._num_fruitless + 1
+        if run.stop_reason:
+            run.outbox.log(events.RunWarning(text=failure.cause))
+            self._end("")
+        elif not failure.may_retry or self._should_stop:
+            run.fail(f"{failure.cause} {failure.remedy}".strip())
+        elif self._num_fruitless > MAX_RESTARTS:
+            repeats = f"The ranks have failed {self._num_fruitless} times without getting further."
+            run.fail(f"{failure.cause} {repeats} {failure.remedy}".strip())
+        else:
+            run.num_failures += 1
+            self._abandon(failure.cause)
+            if failure.full_agent:
+                run.max_ranks[failure.full_agent] = len(attempt.ranks[failure.full_agent]) - 1
+            if failure.unfit_agent:
+                self.reject(failure.unfit_agent, f"{failure.cause} {failure.remedy}", run.now_s)
+
+    def _abandon(self, cause: str) -> None:
+        self.run.attempt, self._cause, self._idle_since_s = None, cause, self.run.now_s
+        self._await_agents()
+
+    def _send_orders(self) -> None:
+        run, attempt = self.run, self.run.attempt
+        for name in run.statuses:
+            order = RankOrder(attempt=0)
+            if attempt is not None and name in attempt.ranks and name not in attempt.lost_agents:
+                order = attempt.orders.get(name) or RankOrder(attempt=attempt.number)
+                requests = {"num_save_requests": attempt.num_save_requests}
+                order = order.model_copy(update={**requests, "should_stop": self._should_stop})
+            last, sent_s = self._sent.get(name, (None, 0.0))
+            if order != last or run.now_s > sent_s + REPEAT_S:
+                self._sent[name] = order, run.now_s
+                run.outbox.send(name, order)
+
+    def _end(self, reason: str) -> None:
+        run = self.run
+        run.end_reason, run.is_ending, run.is_done = reason, True, True
+        run.send_to_all(messages.Stop(reason=run.stop_reason or reason))

@@ -1,0 +1,103 @@
+"""The messages of a script that runs as real ranks.
+
+Both sides repeat their whole state, so a lost message or a restarted coordinator does no harm. An
+attempt is one start of all ranks.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Literal
+
+from pydantic import Field
+
+from coterie.config.job import Launcher
+from coterie.transport.control.message_base import (
+    Count,
+    Endpoint,
+    FilePath,
+    NonNegative,
+    Positive,
+    WireMessage,
+)
+
+Fault = Literal["script", "memory", "machine", "network"]
+
+
+class Relaunch(WireMessage):
+    """The script has shown that it expects another launcher, so all agents must start it again."""
+
+    STOP_REASON: ClassVar[str] = "the script starts again"
+
+    kind: Literal["relaunch"] = "relaunch"
+    launcher: Launcher
+    reason: str
+
+
+class RankExit(WireMessage):
+    """How a rank's process has ended."""
+
+    code: int
+    error: str = ""  # the script's exception
+    fault: Fault = "script"
+
+
+class TrainedSoFar(WireMessage):
+    """The progress that rank 0 has reported. None means unknown."""
+
+    num_steps: Count = 0
+    num_samples: Count | None = None
+    num_epochs: NonNegative | None = None
+    global_batch_size: Count | None = None
+    loss: float | None = None
+    why_not_restorable: str = ""
+
+
+class RankStatus(WireMessage):
+    """What an agent can offer to ranks, and how its ranks of the latest attempt are doing."""
+
+    kind: Literal["rank-status"] = "rank-status"
+    speed: Positive  # comparable with the speeds of the run's other agents
+    store_endpoint: Endpoint
+    gpus: tuple[str, ...] = ()  # the CUDA identifiers that the agent sees; it uses the first one
+    rank_bytes: Count = 0  # the peak memory of one rank, or the least that one needs
+    attempt: Count = 0
+    backend: str = ""  # a sentence about the collectives
+    exits: dict[int, RankExit] = Field(default_factory=dict)
+    progress: TrainedSoFar | None = None
+    stop_reason: str = ""  # why Coterie has ended the script
+
+
+class RanksSaved(WireMessage):
+    """The agent of rank 0 has sent all files of a snapshot."""
+
+    kind: Literal["ranks-saved"] = "ranks-saved"
+    attempt: Count
+    num_steps: Count
+    files: tuple[FilePath, ...]
+    meta: dict[str, Any]
+
+
+class RankSlot(WireMessage):
+    """One rank's place among the nodes of torchrun."""
+
+    rank: Count
+    local_rank: Count
+    local_world_size: Count
+    node: Count
+    gpus: tuple[str, ...] = ()  # indexed by the local rank
+
+
+class RankOrder(WireMessage):
+    """The ranks that an agent runs in an attempt, which is 0 for none. It ends all other ranks."""
+
+    kind: Literal["rank-order"] = "rank-order"
+    attempt: Count
+    slots: tuple[RankSlot, ...] = ()
+    num_nodes: Count = 1
+    store_endpoint: Endpoint = ""
+    is_one_machine: bool = True
+    device_types: tuple[str, ...] = ("cpu",)
+    shares_gpus: bool = False
+    restore_files: tuple[FilePath, ...] = ()  # which the agent of rank 0 has been sent
+    num_save_requests: Count = 0
+    should_stop: bool = False
