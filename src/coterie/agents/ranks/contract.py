@@ -68,3 +68,25 @@ class RankLink(Protocol):
 
     def warn(self, text: str) -> None:
         """Show a warning. The run shows equal warnings once."""
+
+
+@dataclass(frozen=True)
+class RunAccess:
+    """How a rank on another machine fetches models and samples from the run."""
+
+    endpoint: str
+    key: str = field(repr=False)
+    name: str  # of its agent
+
+
+@dataclass(frozen=True)
+class RankSetup:
+    """The first line of a rank's standard input. Each further line is `stop` or `save`."""
+
+    job: Mapping[str, Any]
+    network: RankNetwork
+    snapshots: SnapshotSettings
+    reports: Path  # the file to which the rank appends its reports, as lines of JSON
+    agent_pid: int
+    rest_ratio: float = 0.0  # the pause after a step, relative to the step's CPU time
+    access: RunAccess | None = None

@@ -1,0 +1,76 @@
+"""Replaces an agent's process, so that its script can start again in a clean interpreter.
+
+The script is not unwound, because its `finally` blocks and exit handlers might save a model that
+was never trained.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+import psutil
+
+from coterie.machine.child_process import EXIT_RELAUNCH
+from coterie.machine.open_files import flush_open_files
+from coterie.transport.control.channel import ControlClient, identity_environment
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.messages import Goodbye
+from coterie.transport.control.rank_messages import Relaunch
+
+KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, other users cannot read it.
+
+
+class JoinCommand:
+    """A `coterie join` command, with the environment, folder and output that it started with."""
+
+    def __init__(self, arguments: Sequence[str], key: Path | JoinKey) -> None:
+        self._words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
+        self._environment, self._folder = {**os.environ, **identity_environment()}, Path.cwd()
+        if isinstance(key, Path):
+            self._words += ["--key", str(key)]
+        else:
+            self._environment[KEY_VARIABLE] = key.text()
+        self._outputs = {number: os.dup(number) for number in (1, 2)}
+
+    def run_again(self) -> NoReturn:
+        """Replace this process with the command."""
+        for number, saved in self._outputs.items():
+            os.dup2(saved, number)
+        os.chdir(self._folder)
+        os.execve(sys.executable, self._words, self._environment)
+
+
+def exit_for_relaunch() -> NoReturn:
+    """End a local agent, which its run then forks again."""
+    os._exit(EXIT_RELAUNCH)
+
+
+@dataclass(frozen=True)
+class Relauncher:
+    """Agrees with the coordinator that the script starts again, and then calls `restart`."""
+
+    client: ControlClient
+    restart: Callable[[], object]
+
+    def request(self, message: Relaunch) -> None:
+        """Start again. This returns only if the run has ended or has dismissed this agent."""
+        self.client.send_until_stopped(message)
+        self.follow()
+
+    def follow(self) -> None:
+        """Start again if the coordinator has ordered that."""
+        if self.client.stop_reason != Relaunch.STOP_REASON:
+            return
+        self.client.send(Goodbye(reason=Relaunch.STOP_REASON))
+        self.client.close()
+        flush_open_files()
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                child.terminate()
+        self.restart()

@@ -1,0 +1,38 @@
+"""Measures the speed of a device without a model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from coterie.machine.torch_device import device_time_s
+
+MEASURE_S = 0.4  # spans several periods of a CPU quota
+WEIGHT_SHAPE = (8, 1024, 2048)  # 67 MB, which exceeds most caches
+CPU_TOKENS, GPU_TOKENS = 128, 2048
+
+
+def measure_speed(device: str) -> tuple[float, float]:
+    """Return the operations per second on many tokens, and the bytes read per second on one."""
+    flops_per_s = measure_flops(device, MEASURE_S)
+    weights = torch.full(WEIGHT_SHAPE, 0.01, device=device).flatten(0, 1)
+    token = torch.ones(WEIGHT_SHAPE[-1], device=device)
+    return flops_per_s, weights.nbytes * _calls_per_s(lambda: weights @ token, MEASURE_S)
+
+
+def measure_flops(device: str, duration_s: float) -> float:
+    """Return the operations per second of a matrix product."""
+    weights = torch.full(WEIGHT_SHAPE[1:], 0.01, device=device)
+    num_tokens = CPU_TOKENS if device == "cpu" else GPU_TOKENS
+    inputs = torch.ones(num_tokens, WEIGHT_SHAPE[-1], device=device)
+    return 2 * num_tokens * weights.numel() * _calls_per_s(lambda: inputs @ weights.T, duration_s)
+
+
+def _calls_per_s(call: Callable[[], object], duration_s: float) -> float:
+    call()
+    num_calls, began_s = 0, device_time_s()
+    while not num_calls or device_time_s() < began_s + duration_s:
+        call()
+        num_calls += 1
+    return num_calls / (device_time_s() - began_s)
