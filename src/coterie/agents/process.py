@@ -8,7 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,9 @@ from coterie.agents.files.run_files import RunFiles
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.group.worker import Worker
 from coterie.agents.profiling.quick_start import StepProfiler
+from coterie.agents.ranks.agent import RankAgent, RankHosting
+from coterie.agents.ranks.contract import RunAccess
+from coterie.agents.relaunch import JoinCommand, Relauncher, exit_for_relaunch
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
@@ -73,6 +76,7 @@ from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, 
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
+from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
@@ -96,6 +100,7 @@ class JoinSettings:
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
     files: RunFiles | None = None
+    command: JoinCommand | None = None  # with which the agent replaces its process
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -108,6 +113,18 @@ class JoinSettings:
         ''
         """
         return "" if self.watch.pid else self.endpoint
+
+
+@dataclass(frozen=True)
+class _Joined:
+    """What an agent has once the coordinator has admitted it."""
+
+    hello: Hello
+    key: JoinKey
+    files: dict[str, bytes]  # of the checkpoint to resume from
+    client: ControlClient
+    transports: AgentTransports
+    relauncher: Relauncher
 
 
 def join_run(
@@ -167,12 +184,16 @@ def _join_once(
         job = {**welcome.job, "root": str(root.resolve())}
         if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
+        restart = partial(_restart, settings, welcome, root)
+        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
+        if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
+            return _host_ranks(parsed, joined, forwarder, rest_s)
         transports.file_sender.serve(client, name)
         executor = AgentEffectExecutor(name, client, transports, rest_s)
         connect = partial(FetchClient, endpoint, key, name)
         data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
         with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
-            return _run_job(job, hello, files, client, transports, execute, learner)
+            return _run_job(job, joined, execute, learner)
     finally:
         if transports is not None:
             transports.file_sender.close()
@@ -190,15 +211,31 @@ def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:
     return client
 
 
-def _run_job(
-    fields: dict[str, Any],
-    hello: Hello,
-    files: dict[str, bytes],
-    client: ControlClient,
-    transports: AgentTransports,
-    execute: Execute,
-    learner: ModelLearner | None,
+def _restart(settings: JoinSettings, welcome: Welcome, root: Path) -> None:
+    if welcome.staging_folder and not settings.forwarder_endpoint:
+        exit_for_relaunch()
+    if settings.command is not None:
+        if root != settings.root:
+            remove_sources(welcome.source_files, root)
+        settings.command.run_again()
+
+
+def _host_ranks(
+    job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[float], float]
 ) -> tuple[str, bool]:
+    print(describe_work(job), flush=True)
+    access = RunAccess(forwarder, joined.key.text(), joined.hello.name) if forwarder else None
+    staging_folder = joined.transports.file_sender.staging_folder
+    hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access)
+    with errors_on_screen(joined.client.send):
+        stop = RankAgent(hosting, joined.client).run()
+    return _checked_end(joined.client, stop.reason), stop.reason == Relaunch.STOP_REASON
+
+
+def _run_job(
+    fields: dict[str, Any], joined: _Joined, execute: Execute, learner: ModelLearner | None
+) -> tuple[str, bool]:
+    hello, files, client, transports = joined.hello, joined.files, joined.client, joined.transports
     sender = transports.file_sender
     try:
         job = parse_job(fields)
@@ -211,7 +248,7 @@ def _run_job(
             context = ScriptContext(
                 hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
-            return _run_script(context), False
+            return _run_script(context, joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender)
@@ -239,14 +276,15 @@ def _refuse(client: ControlClient, error: CoterieError) -> str:
     return _print_reason(str(error))
 
 
-def _run_script(context: ScriptContext) -> str:
+def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
     script = context.job.script
     assert script is not None
     become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
     try:
-        return _print_reason(run_script(context))
+        return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
     finally:
         flush_open_files()  # The garbage collector may close a file before its buffer.
+        relauncher.follow()
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:

@@ -16,14 +16,12 @@ from typing import NoReturn
 
 import psutil
 
-from coterie.machine.child_process import EXIT_RELAUNCH
+from coterie.machine.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
 from coterie.machine.open_files import flush_open_files
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye
 from coterie.transport.control.rank_messages import Relaunch
-
-KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, other users cannot read it.
 
 
 class JoinCommand:
@@ -35,7 +33,7 @@ class JoinCommand:
         if isinstance(key, Path):
             self._words += ["--key", str(key)]
         else:
-            self._environment[KEY_VARIABLE] = key.text()
+            self._environment[RELAUNCH_KEY_VARIABLE] = key.text()
         self._outputs = {number: os.dup(number) for number in (1, 2)}
 
     def run_again(self) -> NoReturn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import time
 from collections import deque
@@ -11,6 +12,7 @@ from typing import Any
 
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.runtime import effects
+from coterie.config.job import Job
 from coterie.errors import Aborted, JobError, quoted
 from coterie.leases import Lease
 from coterie.machine.memory_limit import own_limit_bytes
@@ -54,6 +56,27 @@ def data_access(
         yield feed.execute
 
 
+@contextmanager
+def rank_data_access(
+    job: Job, name: str, connect: Callable[[], FetchClient], warn: Callable[[str], None]
+) -> Iterator[None]:
+    """Let a real rank on another machine receive data if the job allows it."""
+    connection_of = functools.cache(lambda pid: connect())  # A forked process needs its own.
+
+    def send(body: bytes) -> bytes:
+        return connection_of(os.getpid()).request(SAMPLES_SERVICE, body).result()
+
+    cache = SampleCache(send, _cache_bytes(job.data_cache), lambda: None)
+    load = Receiver(name, cache, warn).load if job.share_data else _read_or_explain
+    with closing(cache), loading_with(load):
+        yield
+
+
+def _cache_bytes(limit_bytes: int | None) -> int:
+    memory_bytes = own_limit_bytes() or memory_available_bytes()
+    return limit_bytes or min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
+
+
 def _refuse_read() -> LoadedData:
     raise JobError("This agent reads data only below its --root.")
 
@@ -82,9 +105,7 @@ class DataFeed:
     ) -> None:
         self._name, self._client, self._connect, self._execute = name, client, connect, execute
         self._connections = {os.getpid(): connect()}  # A forked process needs its own.
-        memory_bytes = own_limit_bytes() or memory_available_bytes()
-        default_bytes = min(DEFAULT_CACHE_BYTES, int(DEFAULT_MEMORY_FRACTION * memory_bytes))
-        self._cache = SampleCache(self._send, limit_bytes or default_bytes, self._check_stop)
+        self._cache = SampleCache(self._send, _cache_bytes(limit_bytes), self._check_stop)
         self.receiver = Receiver(name, self._cache, lambda t: client.send(DataWarning(text=t)))
         self._learner: ModelLearner | None = None
         self._spread: list[RemoteBatch] = []

@@ -20,6 +20,7 @@ from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
+from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.torch_import import import_torch
 
@@ -168,6 +169,7 @@ def join(
     """
     with command_output(as_json=False):
         target = " ".join([endpoint, *(words or ())])
+        key = os.environ.pop(RELAUNCH_KEY_VARIABLE, key)
         is_address = ":" in target or key is not None
         _check_options(target, is_address, name, options)
         if options.stay:
@@ -232,10 +234,12 @@ def _join_as_agent(
     pid, _, duty = beside.partition("@")
     watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
     from coterie.agents.files.run_files import RunFiles
+    from coterie.agents.relaunch import JoinCommand
     from coterie.machine.throttle import DutyCycle
 
     rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
-    files = None
+    arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
+    command, files = JoinCommand(arguments, join_key), None
     if not int(pid):
         _check_access(endpoint, join_key, agent_name, options.wait)
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
@@ -249,6 +253,7 @@ def _join_as_agent(
             serve=_serve,
             is_preemptible=True,
             files=files,
+            command=command,
         )
         if exit_code := agent.main(agent_name, join_settings, options.threads, rest_s):
             raise typer.Exit(exit_code)

@@ -90,12 +90,12 @@ def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
 
 
 def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
+    from coterie.machine.device_speed import measure_speed
     from coterie.machine.memory_limit import agent_memory_bytes, parse_size
     from coterie.machine.resources import granted_cores, visible_gpus
     from coterie.machine.torch_device import best_device
     from coterie.model_split import StageMachine
     from coterie.planner.split.memory import PROCESS_BYTES
-    from coterie.stages.measure import measure_speed
 
     num_devices = max(1, len(visible_gpus()))
     num_agents = options.agents or num_devices

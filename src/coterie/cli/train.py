@@ -155,13 +155,22 @@ class ScriptOptions(LearnOptions):
         typer.Option(
             metavar="N",
             min=1,
-            help="Train a DDP script with the global batch size that N ranks of `torchrun` would "
-            "have. Defaults to the number of agents at the start.",
+            help="The world size of a script that runs as under `torchrun`. Faster agents run more "
+            "of the ranks. Defaults to the number of agents at the start.",
+        ),
+    ] = None
+    script_mode: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODE",
+            help="`real-ranks` runs a script as under `torchrun`. `shared-batches` runs it as if "
+            "it were alone, and divides its batches. The default, `auto`, follows the script.",
         ),
     ] = None
 
     def overrides(self) -> list[str]:
-        return [*super().overrides(), *([f"ranks={self.ranks}"] if self.ranks else [])]
+        own = {"ranks": self.ranks, "script_mode": self.script_mode}
+        return [*super().overrides(), *(f"{key}={value}" for key, value in own.items() if value)]
 
 
 def _parse_speeds(text: str) -> list[float]:

@@ -64,6 +64,7 @@ __all__ = [
 
 NonNegativeInt = Annotated[int, Field(strict=True, ge=0)]
 Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
+Launcher = Literal["unknown", "python", "maybe-torchrun", "torchrun"]
 
 
 class SchedulerRef(CallableRef):
@@ -91,6 +92,8 @@ class Script(JobSection):
     order: Literal["loader", "shuffled"] = "shuffled"
     """Whether batches follow the loader's sampler and `drop_last`, as in every new run, or all
     samples are shuffled. A resumed run keeps its order."""
+    launcher: Launcher = "unknown"
+    """How the script expects to be started. The run finds this out from what the script does."""
 
     @classmethod
     def from_path(cls, path: Path, args: Sequence[str]) -> Script:
@@ -253,9 +256,12 @@ class Job(JobSection):
     """A script with its own training loop, in place of `task` and `optimizer`. `coterie run` fills
     in this section."""
     ranks: Annotated[int, Field(strict=True, gt=0)] | None = None
-    """The number of ranks that a `DistributedDataParallel` script is meant for. The global batch
-    size is the script's batch size times this number. It defaults to the number of agents at the
-    start, and a resumed run keeps it."""
+    """The world size of a script that runs as under `torchrun`. The global batch size is the
+    script's batch size times this number. It defaults to the number of agents at the start, and a
+    resumed run keeps it."""
+    script_mode: Literal["auto", "real-ranks", "shared-batches"] = "auto"
+    """Whether a script runs as under `torchrun`, or as if it were alone while agents share its
+    batches. `auto` chooses by what the script does. A resumed run keeps its mode."""
     batch: Annotated[int, Field(strict=True, gt=0)]
     """The number of samples in one step, summed over all agents. In a federation, it is the batch
     size of each guest."""
@@ -363,6 +369,22 @@ class Job(JobSection):
     def num_ranks(self) -> int:
         """The value of `ranks`, or else the number of agents that the run starts with."""
         return self.ranks or self.agents.num_requested or 1
+
+    @property
+    def has_ranks(self) -> bool:
+        """Whether the job's script gets the variables and the process group of torchrun."""
+        return self.script is not None and self.script.launcher in ("maybe-torchrun", "torchrun")
+
+    @property
+    def has_real_ranks(self) -> bool:
+        """Whether each rank of the job's script is a process of its own."""
+        return self.has_ranks and self.script_mode != "shared-batches"
+
+    def with_launcher(self, launcher: Launcher) -> Job:
+        """Return the job with a script that expects this launcher."""
+        assert self.script is not None
+        script = self.script.model_copy(update={"launcher": launcher})
+        return self.model_copy(update={"script": script})
 
     @property
     def given_keys(self) -> Path | None:

@@ -112,80 +112,80 @@ _TIMING = "The result would depend on timing."
 _NO_ROUNDS = "Each task trains its own model, so there are no synchronised rounds."
 _OWN_LOOP = "A script builds its own model, optimizer and training loop."
 
-_SCRIPTS = _group(
-    "script",
-    "Jobs that run a script",
-    lambda job: job.script,
-    *(_setting(key, _OWN_LOOP) for key in ("task", "optimizer", "scheduler")),
-    _setting("baselines", "Coterie cannot repeat a script's loop with other shares."),
-    Restriction("batch", "`batch`", "The script's own `DataLoader` sets the batch size."),
-    Restriction("agents.spares", "`agents.spares`", "A spare needs a task to build in advance."),
-    Restriction(
-        "strategy",
-        "pipelines or averaging by score",
-        "A script trains the whole model, and need not report its loss.",
-        "Choose another strategy, such as `diloco(32)`.",
-    ),
-    Restriction(
-        "sharding",
-        "FSDP, DeepSpeed or other sharding",
-        "Each agent holds the script's whole model and optimizer.",
-        "Use `DistributedDataParallel` or the framework's default strategy.",
-    ),
-    Restriction(
-        "launcher",
-        "scripts that start their own ranks",
-        "Coterie starts one process for each agent.",
-        "Call the training function directly and read `RANK` and `WORLD_SIZE`, as for torchrun.",
-    ),
-    Restriction(
-        "collective",
-        "collectives other than barriers, broadcasts from rank 0 and reductions of metrics",
-        "Agents are not fixed ranks, so the result would cover only one agent.",
-        "Remove the call if it serves evaluation, since each agent evaluates all samples. If the "
-        "loss needs the whole batch, use `coterie.join()` and `me.gather`.",
-    ),
-    Restriction(
-        "world",
-        "a process group with its own rank or world size",
-        "Every agent is rank 0 of a world of `--ranks`.",
-        "Use rank 0, and pass the world size to `--ranks`.",
-    ),
-    Restriction(
-        "manual-shards",
-        "data that a script divides by its rank without a sampler",
-        "Every agent is rank 0, so the parts of the other ranks would be left out.",
-        "Use a `DistributedSampler` on the whole dataset, or pass `--ranks 1`.",
-    ),
-    Restriction(
-        "hook",
-        "DDP communication hooks",
-        "Coterie exchanges the gradients.",
-        "Remove the hook, and choose a `--strategy` that compresses.",
-    ),
-    Restriction(
-        "batch-sampler",
-        "custom batch samplers that divide samples among ranks",
-        "Coterie cannot join their batches into global batches.",
-        "Use `batch_size` and a `DistributedSampler`.",
-    ),
-    _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
-) + _group(
-    "no-script",
-    "Jobs without a script",
-    lambda job: not job.script,
-    _setting("ranks", "It sets the world size of a script that was written for torchrun."),
+_SCRIPTS = (
+    _group(
+        "script",
+        "Jobs that run a script",
+        lambda job: job.script,
+        *(_setting(key, _OWN_LOOP) for key in ("task", "optimizer", "scheduler")),
+        _setting("baselines", "Coterie cannot repeat a script's loop with other shares."),
+        Restriction("batch", "`batch`", "The script's own `DataLoader` sets the batch size."),
+        Restriction(
+            "agents.spares", "`agents.spares`", "A spare needs a task to build in advance."
+        ),
+        Restriction(
+            "strategy",
+            "pipelines or averaging by score",
+            "A script trains the whole model, and need not report its loss.",
+            "Choose another strategy, such as `diloco(32)`.",
+        ),
+        Restriction(
+            "launcher",
+            "scripts that start their own ranks",
+            "Coterie starts the process of each rank.",
+            "Call the training function directly and read `RANK` and `WORLD_SIZE`, as for torchrun.",
+        ),
+        _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
+    )
+    + _group(
+        "no-script",
+        "Jobs without a script",
+        lambda job: not job.script,
+        _setting("ranks", "It sets the world size of a script that was written for torchrun."),
+        _setting("script_mode", "It chooses how a script runs."),
+    )
+    + _group(
+        "real-ranks",
+        "Scripts with real ranks",
+        lambda job: False,
+        Restriction(
+            "strategy",
+            "strategies other than `all-reduce`",
+            "The script exchanges its gradients itself.",
+            "Remove `--strategy`, or start a new run with `--script-mode shared-batches`.",
+        ),
+    )
 )
 
 _REAL_RANKS = "Run the script with `--script-mode real-ranks`."
 _SHARED_BATCHES = _group(
     "shared",
-    "Trainer, Accelerate and Lightning scripts with shared batches",
+    "Scripts with shared batches",
     lambda job: False,
     Restriction(
         "sharding",
         "a sharded model or a distributed strategy of its own",
         "Each agent holds the whole model on one device, unlike with FSDP or DeepSpeed.",
+        _REAL_RANKS,
+    ),
+    Restriction("fabric", "Lightning Fabric", "It forms its own process group.", _REAL_RANKS),
+    Restriction(
+        "collective",
+        "collectives other than barriers, broadcasts from rank 0 and reductions of metrics",
+        "Agents are not fixed ranks, so the result would cover only one agent.",
+        _REAL_RANKS,
+    ),
+    Restriction(
+        "world",
+        "a process group with its own rank or world size",
+        "Every agent is rank 0 of a world of `--ranks`.",
+        _REAL_RANKS,
+    ),
+    Restriction("hook", "DDP communication hooks", "Coterie exchanges the gradients.", _REAL_RANKS),
+    Restriction(
+        "batch-sampler",
+        "custom batch samplers that divide samples among ranks",
+        "Coterie cannot join their batches into global batches.",
         _REAL_RANKS,
     ),
     Restriction(

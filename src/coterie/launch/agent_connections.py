@@ -21,6 +21,7 @@ from coterie.transport.control.messages import (
     WhoAreYou,
     WireMessage,
 )
+from coterie.transport.control.rank_messages import Relaunch
 
 MAX_LOGGED_REFUSALS = 100  # unknown connections must not be able to fill the event log
 
@@ -59,6 +60,8 @@ class AgentConnections:
                 yield name, message
             elif isinstance(message, BadMessage):
                 self._refuse(identity, str(message))
+            elif isinstance(message, Relaunch) and self._has_relaunched(message):
+                self._control_server.refuse(identity, Relaunch.STOP_REASON)  # It missed the order.
             elif not isinstance(hello, Hello | Goodbye):
                 membership = self._run.membership
                 membership.record_signs_of_life({name_of_agent(identity)}, time.monotonic())
@@ -79,6 +82,10 @@ class AgentConnections:
         """Forget an agent's connection. If it sends again, it must introduce itself."""
         self._names = {i: n for i, n in self._names.items() if n != name}
         self._identities.pop(name, None)
+
+    def _has_relaunched(self, request: Relaunch) -> bool:
+        script = self._run.job.script
+        return script is not None and script.launcher != request.earlier
 
     def _is_restart(self, identity: bytes, name: str) -> bool:
         """Return whether a new process has the name of a silent remote agent."""

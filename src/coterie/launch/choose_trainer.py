@@ -26,6 +26,7 @@ from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
 from coterie.launch.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.result import RunResult
+from coterie.launch.script_mode import pin_script_mode
 from coterie.launch.split_choice import is_split
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import visible_gpus
@@ -69,7 +70,7 @@ def launch(
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
-    job = pin_ranks(job, checkpoint_folder)
+    job = pin_script_mode(job, read_meta(checkpoint_folder)[1] if checkpoint_folder else {})
     setups = setups and with_space_versions(setups, job)
     has_shards = is_split(job, checkpoint_folder)
     if has_shards:
@@ -253,15 +254,6 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
     return job.model_copy(update={"task": pinned(job.task, job.root, resumed)})
-
-
-def pin_ranks(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Fix a script's `ranks`, so that its global batch size stays the same with other agents."""
-    if job.script is None:
-        return job
-    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
-    ranks = job.ranks or meta.get("job", {}).get("ranks") or job.num_ranks
-    return job.model_copy(update={"ranks": ranks})
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

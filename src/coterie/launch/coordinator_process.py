@@ -24,12 +24,14 @@ from pathlib import Path
 
 from coterie.config import user_code as code
 from coterie.config.best_metric import best_metric_of
-from coterie.config.job import Job, load_job
+from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.coordinator.main_process import summary_notes
+from coterie.coordinator.ranks.coordinator import RanksCoordinator
+from coterie.coordinator.ranks.relaunch import has_trained, relaunch_event
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
@@ -60,6 +62,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.run_folder import write_job_file
 from coterie.runs.staged_files import (
     STAGING_FOLDER,
     clear_staging_folder,
@@ -70,7 +73,8 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
+from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
+from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.fetch.broker import FetchBroker
 
 TICK_S = 0.1
@@ -101,25 +105,27 @@ class CoordinatorProcess:
         self._agents = create_agents(
             self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
-        resume_state = ResumeState(resume.files, resume.meta) if resume else None
-        self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
-        self.coordinator.run.is_auto_resumed = after_model_loss
-        self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
-        self.coordinator.run.staging_folder = run_folder.absolute() / STAGING_FOLDER
-        self.coordinator.run.source_files = _read_code(self.job)
+        self._resume = resume
+        self._set_coordinator(after_model_loss, self._past_events)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server
         )
         self._data_source = DataSourceProcess(run_folder)
-        self._connections = AgentConnections(
-            self._control_server, self.coordinator.run, self._recorder.log
-        )
         self._kill_at_s: float | None = None
         self._next_heartbeat_s = self._last_chunk_s = 0.0
-        self._resume = resume
         self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
         self.skipped_warning = ""  # why a newer checkpoint was skipped
+
+    def _set_coordinator(self, is_auto_resumed: bool, past_events: Iterable[Event]) -> None:
+        resume = ResumeState(self._resume.files, self._resume.meta) if self._resume else None
+        self.coordinator = create_coordinator(self.job, self._run_folder, resume, past_events)
+        run = self.coordinator.run
+        run.is_auto_resumed = is_auto_resumed
+        run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
+        run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
+        run.source_files = _read_code(self.job)
+        self._connections = AgentConnections(self._control_server, run, self._recorder.log)
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
@@ -248,9 +254,29 @@ class CoordinatorProcess:
                 self._last_chunk_s = time.monotonic()
             if isinstance(message, BadMessage):
                 self.coordinator.reject(name, str(message), time.monotonic())
+            elif isinstance(message, Relaunch):
+                self._relaunch(name, message)
+                return
             else:
                 self.coordinator.receive(name, message, time.monotonic())
             self._flush()
+
+    def _relaunch(self, name: str, request: Relaunch) -> None:
+        """Start the script again on all agents, under the coordinator that its mode needs."""
+        run = self.coordinator.run
+        if self.job.script is None or request.earlier != self.job.script.launcher:
+            return
+        if has_trained(run):
+            reason = f"{request.reason} The other agents have already trained without that."
+            self.coordinator.reject(name, reason, time.monotonic())
+            return
+        self.job = self.job.with_launcher(request.launcher)
+        write_job_file(self._run_folder, dump_job(self.job))
+        self._recorder.log(relaunch_event(self.job, request))
+        stop = Stop(reason=Relaunch.STOP_REASON, at_once=True, should_rejoin=True)
+        self._connections.send_to_all(stop)
+        self._set_coordinator(run.is_auto_resumed, ())
+        self.coordinator.start(time.monotonic())
 
     def _handle_exits(self) -> None:
         self._maintain_server()
@@ -354,6 +380,7 @@ class CoordinatorProcess:
     def _summary(self) -> events.Summary:
         if isinstance(self.coordinator, SeparateCoordinator):
             save_graph(self._run_folder)
+        if not isinstance(self.coordinator, Coordinator):
             return self.coordinator.run.summary()
         stored = StoredEvents(self._run_folder / EVENTS_FILE)
         counts = audit(chain(stored, self._recorder.unwritten_events()))
@@ -392,11 +419,11 @@ def _previous_endpoint(past_events: Iterable[Event]) -> str:
 
 def create_coordinator(
     job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
-) -> Coordinator | SeparateCoordinator:
-    """Create the coordinator for one model or for separate tasks."""
+) -> Coordinator | SeparateCoordinator | RanksCoordinator:
+    """Create the coordinator for one model, for separate tasks or for real ranks."""
     num_agents = job.agents.num_requested
     assert num_agents is not None
-    if not isinstance(job.task, SeparateSpec):
+    if not (isinstance(job.task, SeparateSpec) or job.has_real_ranks):
         coordinator = Coordinator(job, num_agents, resume, past_events)
         if job.task is not None:
             best = best_metric_of(job.best, job.task.scores)
@@ -405,7 +432,8 @@ def create_coordinator(
     if past_events and (saved := checkpoint.newest_checkpoint(run_folder)):
         newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
         resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
-    return SeparateCoordinator(job, num_agents, resume, past_events)
+    kind = RanksCoordinator if job.has_real_ranks else SeparateCoordinator
+    return kind(job, num_agents, resume, past_events)
 
 
 def create_agents(

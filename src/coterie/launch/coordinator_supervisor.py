@@ -52,7 +52,8 @@ def supervise_run(
                     continue
                 num_seen = event["seq"] + 1
                 show(event)
-                has_decided |= event["kind"] in ("decision", "homes")
+                has_decided |= event["kind"] in ("decision", "homes", "progress")
+                has_decided &= not event.get("is_relaunch")
                 if event["kind"] == "summary":
                     summary = event
             error_output = coordinator.wait_for_error_output()

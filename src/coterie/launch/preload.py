@@ -75,20 +75,13 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
         with suppress(ModuleNotFoundError):  # Only LoRA needs PEFT.
             for name in LANGUAGE_MODEL_NAMES:
                 pkgutil.resolve_name(name)
-    path = Path(source)
-    if not path.is_file() or (workload == "script" and not _prepare_adapters(path)):
+    if not (path := Path(source)).is_file():
         return ""
+    if workload == "script":
+        from coterie.agents.adapters.install import watch_imports
+
+        watch_imports()
     return import_libraries(path)
-
-
-def _prepare_adapters(script: Path) -> bool:
-    """Install the import hooks, and return whether the script's libraries can be imported now."""
-    from coterie.agents.adapters import ddp, install
-    from coterie.agents.adapters.script_sources import reachable_calls
-
-    install.watch_imports()
-    # The imports of a torchrun script must see its rank and the replaced `torch.distributed`.
-    return not ddp.is_torchrun_script(reachable_calls(script))
 
 
 def import_libraries(source: Path) -> str:

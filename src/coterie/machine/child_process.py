@@ -15,7 +15,9 @@ from coterie.machine.parent_process import is_alive
 
 EXIT_DONE, EXIT_INTERRUPTED = 0, 130  # others are in coterie.errors
 EXIT_MODEL_LOST = 3  # of a coordinator whose run goes on from a checkpoint, or from its start
+EXIT_RELAUNCH = 117  # of a local agent whose script has to start again in another mode
 EXIT_UNKNOWN = 256  # no process ends with it: it stands for an exit that nobody waited for
+RELAUNCH_KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, it is private to the user.
 NO_PID = 0  # no process has this number
 MAX_RESTARTS = 3  # in a row, each soon after a start
 STABLE_AFTER_S = 30.0  # a process that ran for longer did not fail to start

@@ -21,6 +21,11 @@ from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
 from coterie.machine.resources import DEVICE_VARIABLE, memory_available_bytes, requested_device
 
 _LOGGER = logging.getLogger(__name__)
+# Wrong paths are the script's errors.
+PATH_ERRORS = (
+    *(FileNotFoundError, FileExistsError, PermissionError),
+    *(IsADirectoryError, NotADirectoryError),
+)
 
 
 def best_device() -> str:
@@ -233,3 +238,9 @@ def is_out_of_memory(error: BaseException) -> bool:
     if isinstance(error, OSError):
         return error.errno == errno.ENOMEM
     return isinstance(error, RuntimeError) and bool(_MESSAGES.search(str(error)))
+
+
+def is_machine_error(error: Exception) -> bool:
+    """Return whether an exception may concern only this machine, such as its memory or disk."""
+    is_local = isinstance(error, OSError | torch.AcceleratorError)
+    return is_out_of_memory(error) or (is_local and not isinstance(error, PATH_ERRORS))

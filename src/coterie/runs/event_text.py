@@ -350,7 +350,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
-    *("approximate", "backup", "main_process"),
+    *("approximate", "backup", "main_process", "mode", "ranks"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),

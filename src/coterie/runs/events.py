@@ -142,6 +142,8 @@ class Summary(Record, kind="summary"):
     """The number of optimizer steps."""
     epochs: int = OPTIONAL
     """The number of complete epochs."""
+    ranks: int = OPTIONAL
+    """The world size of a script that ran as real ranks."""
     rounds: int = OPTIONAL
     """The number of federated rounds."""
     strategy: str | None = OPTIONAL
@@ -582,6 +584,28 @@ class Placed(Record, kind="placed"):
 
     text: str
     """A description for the screen."""
+
+
+class ScriptMode(Record, kind="mode"):
+    """The run says how it runs a script."""
+
+    text: str
+    """A description for the screen."""
+    is_relaunch: bool = OPTIONAL
+    """Whether the script starts again in another mode, before its first step."""
+
+
+class Ranks(Record, kind="ranks"):
+    """All real ranks of a script start, or start again."""
+
+    attempt: int
+    """The number of starts since the run was started or resumed."""
+    ranks: Mapping[str, Sequence[int]]
+    """The ranks of each agent."""
+    text: str
+    """A description for the screen."""
+    reasons: Sequence[str]
+    """The reasons for this placement."""
 
 
 class RunWarning(Record, kind="warning"):

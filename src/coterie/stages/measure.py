@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
 
 import torch
 
+from coterie.machine.device_speed import measure_speed
 from coterie.machine.memory_limit import release_freed_memory, share_bytes
 from coterie.machine.resources import granted_cores, machine_id, memory_group_id
 from coterie.machine.torch_device import (
     device_free_bytes,
     device_id,
-    device_time_s,
     empty_cache,
     peak_bytes,
     used_bytes,
@@ -21,10 +21,6 @@ from coterie.machine.torch_device import (
 from coterie.model_split import StageMachine
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
-
-MEASURE_S = 0.4  # spans several periods of a CPU quota
-WEIGHT_SHAPE = (8, 1024, 2048)  # 67 MB, which exceeds most caches
-CPU_TOKENS, GPU_TOKENS = 128, 2048
 
 
 @dataclass(frozen=True)
@@ -77,26 +73,6 @@ class AgentService:
             read_bytes_per_s=duty * read_bytes_per_s,
         )
         return Message(asdict(report))
-
-
-def measure_speed(device: str) -> tuple[float, float]:
-    """Return the operations per second on many tokens, and the bytes read per second on one."""
-    weights = torch.full(WEIGHT_SHAPE, 0.01, device=device)
-    num_tokens = CPU_TOKENS if device == "cpu" else GPU_TOKENS
-    inputs = torch.ones(num_tokens, WEIGHT_SHAPE[-1], device=device)
-    return (
-        2 * num_tokens * weights[0].numel() * _calls_per_s(lambda: inputs @ weights[0].T),
-        weights.nbytes * _calls_per_s(lambda: weights.flatten(0, 1) @ inputs[0]),
-    )
-
-
-def _calls_per_s(call: Callable[[], object]) -> float:
-    call()
-    num_calls, began_s = 0, device_time_s()
-    while not num_calls or device_time_s() < began_s + MEASURE_S:
-        call()
-        num_calls += 1
-    return num_calls / (device_time_s() - began_s)
 
 
 def describe_machine(

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from coterie.agents.adapters.ddp_accumulation import Accumulation, find_accumulation
-from coterie.agents.adapters.ddp_call_sites import unreduced_total_lines, usage_at
+from coterie.agents.adapters.ddp_call_sites import usage_at
 from coterie.agents.adapters.ddp_metrics import script_stack
 
 HEAD = """
@@ -77,18 +77,3 @@ def test_the_number_of_accumulated_batches_is_read(tmp_path, body, expected):
     (path := tmp_path / "train.py").write_text(text)
     variables = runpy.run_path(str(path), {"find": lambda: find_accumulation([sys._getframe(1)])})
     assert variables["found"] == expected
-
-
-@pytest.mark.parametrize(
-    ("text", "lines"),
-    [
-        ("print(total / len(loader.sampler))", [2]),
-        ("n = len(part)\ntotal /= n\ndist.all_reduce(other)", [3]),
-        ("t = torch.tensor(total / len(part))\ndist.all_reduce(t)", []),
-        ("print(total / len(loader), len(data) / len(part))", []),
-    ],
-)
-def test_an_unreduced_total_over_the_samples_of_a_rank_is_found(tmp_path, text, lines):
-    head = "part = DistributedSampler(data); loader = DataLoader(data, sampler=part)\n"
-    (path := tmp_path / "train.py").write_text(head + text)
-    assert unreduced_total_lines(str(path)) == lines

@@ -1,4 +1,4 @@
-"""Runs a script that was written for torchrun and DistributedDataParallel.
+"""Shares the batches of a DDP script, for the strategies and stored runs that need that.
 
 Every agent is rank 0 of a world of `--ranks`. The script therefore derives the learning rate and
 batch size that it has under torchrun, and any agent that survives can evaluate and save. There is
@@ -14,7 +14,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeGuard, cast
 
@@ -26,44 +25,27 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from coterie.agents.adapters.ddp_batches import global_loader
-from coterie.agents.adapters.ddp_call_sites import unreduced_total_lines
-from coterie.agents.adapters.ddp_files import unrepeatable_lines
 from coterie.agents.adapters.ddp_loop import DdpLoop
-from coterie.agents.adapters.ddp_shards import manual_shard_lines
 from coterie.agents.adapters.import_hooks import after_import
 from coterie.agents.adapters.patching import AdaptedScript, Library
-from coterie.agents.adapters.script_sources import Call, read_modules
-from coterie.agents.adapters.unsupported import COLLECTIVES, check_collectives, refuse
-from coterie.config.support import unsupported
-from coterie.errors import JobError
+from coterie.agents.adapters.unsupported import COLLECTIVES, refuse
 
 TORCH = Library("torch", (2, 0))
 MAX_METRIC_VALUES = 50_000  # in one collective, which passes through the coordinator
 NO_LOOP_REMEDY = (
-    "A script for torchrun must wrap its model in DistributedDataParallel, and train on a "
+    "With shared batches, a script for torchrun must use DistributedDataParallel, and train on a "
     "DataLoader with a batch_size and a DistributedSampler. If it does so only with several ranks, "
-    "pass --ranks. Otherwise, use coterie.join() and me.prepare."
+    "pass --ranks. Otherwise, use --script-mode real-ranks."
 )
 TORCHMETRICS_WARNING = (
     "The training metrics of torchmetrics cover only one agent's samples. Its evaluation metrics "
     "cover all samples."
 )
-TRACKER_WARNING = (
-    "The script may log to {name} (at {place}). Every agent is rank 0, so each would create a run "
-    "of its own. To get a single run, turn that off and use --set track=NAME."
+RANK_ZERO_WARNING = (
+    "With shared batches, every agent is rank 0 and sees other samples than a rank would. Values "
+    "that the script reduces itself or divides by its rank may be wrong, and code for rank 0 runs "
+    "on every agent. For the results of torchrun, start a new run with --script-mode real-ranks."
 )
-FILES_WARNING = (
-    "The script may append to, rename or delete a file (at {places}). Every agent is rank 0, so "
-    "agents that share a folder would repeat lines or miss the file. Print such lines instead, and "
-    "pass the final path to torch.save, which writes atomically."
-)
-RANK_TOTAL_WARNING = (
-    "The script divides by the length of its sampler at {place}. An agent does not see that number "
-    "of samples, so this metric is wrong unless the script reduces it. Count the samples in the "
-    "loop, and divide by that count."
-)
-_TRACKERS = ("wandb", "mlflow", "trackio", "comet_ml", "neptune", "clearml", "aim")
-_OTHER_LOOPS = ("coterie", "accelerate", "trl", "lightning", "pytorch_lightning", "transformers")
 Original = Callable[..., Any]
 
 
@@ -75,21 +57,10 @@ class _World:
     backend: str = ""  # empty unless the group is initialised
 
 
-def is_torchrun_script(calls: Sequence[Call]) -> bool:
-    """Return whether a script that makes these calls runs its own loop in a process group."""
-    names = {call.name for call in calls}
-    others = (name for name in names if name.partition(".")[0] in _OTHER_LOOPS)
-    if any(name.endswith(("Trainer", "Accelerator", "LightningCLI", ".join")) for name in others):
-        return False
-    return any(name.endswith((".init_process_group", ".DistributedDataParallel")) for name in names)
-
-
 @contextmanager
-def as_rank_zero(
-    script: AdaptedScript, path: Path, num_ranks: int, calls: Sequence[Call]
-) -> Iterator[None]:
+def as_rank_zero(script: AdaptedScript) -> Iterator[None]:
     """Give the script the environment and the process group of torchrun."""
-    _check_sources(script, path, num_ranks, calls)
+    num_ranks = script.context.job.num_ranks
     _patch_torch()
     script.state(_World).loop = DdpLoop(script.me, num_ranks)
     variables = {
@@ -107,24 +78,6 @@ def as_rank_zero(
         os.environ.update(before)
 
 
-def _check_sources(
-    script: AdaptedScript, path: Path, num_ranks: int, calls: Sequence[Call]
-) -> None:
-    check_collectives(calls)
-    places = []
-    for file, tree in read_modules(path).items():
-        if num_ranks > 1 and (lines := manual_shard_lines(tree)):
-            raise JobError(unsupported("script/manual-shards", f"at {file.name}:{lines[0]}"))
-        places += [f"{file.name}:{line}" for line in unrepeatable_lines(tree)]
-        for line in unreduced_total_lines(str(file)):
-            script.me.warn(RANK_TOTAL_WARNING.format(place=f"{file.name}:{line}"))
-    if places:
-        script.me.warn(FILES_WARNING.format(places=", ".join(places[:3])))
-    trackers = {call.name.partition(".")[0]: call.place for call in reversed(calls)}
-    for name in sorted(trackers.keys() & _TRACKERS):
-        script.me.warn(TRACKER_WARNING.format(name=name, place=trackers[name]))
-
-
 @functools.cache
 def _patch_torch() -> None:
     functions: dict[str, Original] = {
@@ -139,7 +92,6 @@ def _patch_torch() -> None:
     }
     for name, replacement in functions.items():
         _patch(dist, name, replacement)
-    _patch(torch.multiprocessing, "spawn", functools.partial(refuse, "launcher", "spawn"))
     _patch(DistributedDataParallel, "__init__", _wrap_model)
     _patch(DataLoader, "__iter__", _iterate)
     _patch(DistributedSampler, "set_epoch", _set_epoch)
@@ -190,6 +142,7 @@ def _initialize(world: _World, original: Original, *args: Any, **options: Any) -
     given = _arguments(original, args, options)
     if given["world_size"] not in (-1, world.loop.num_ranks) or given["rank"] > 0:
         refuse("world", f"rank={given['rank']}, world_size={given['world_size']}")
+    world.loop.me.warn(RANK_ZERO_WARNING)
     world.backend = str(given["backend"] or "gloo")
 
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 Place = tuple[str, int]  # a file and a line
 Stack = tuple[Place, ...]  # from the innermost call outwards
 _WORLD_SIZE = re.compile(r"world|nproc|\b(n|num)_?(gpu|rank|proc|replica|task|device)", re.I)
-_REDUCING = re.compile(r"reduce|average", re.I)
 _Node = ast.stmt | ast.expr
 _WHOLE = None  # in place of an element's index
 _Holders = dict[str, frozenset[int | None]]  # the elements that each variable is computed from
@@ -77,21 +76,6 @@ def usage_at(stack: Stack) -> Usage:
         is_passed = _is_helper(function, nodes, origins)
         returned = _returned(nodes, holders)
     return Usage(frozenset(averaged), is_per_rank, divides_loss, is_ambiguous, frozenset(sources))
-
-
-def unreduced_total_lines(file: str) -> list[int]:
-    """Return the lines that divide a running total by one rank's samples without reducing it."""
-    tree, lines = parse_file(file), set()
-    for function in (tree, *(each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef))):
-        nodes, reduced = list(_own_nodes(function)), set[str]()
-        for call in nodes:
-            if isinstance(call, ast.Call) and _REDUCING.search(ast.unparse(call.func)):
-                earlier = [each for each in nodes if each.lineno <= call.lineno]
-                reduced |= _follow_backward(earlier, _variables(call))
-        for node, dividend, divisor in _divisions(nodes):
-            if _variables(dividend) - reduced and _counts_rank_samples(divisor, file):
-                lines.add(node.lineno)
-    return sorted(lines)
 
 
 @functools.cache

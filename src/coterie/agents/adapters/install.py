@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import functools
 import pkgutil
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import ModuleType
 
-from coterie.agents.adapters import ddp, unsupported
+from coterie.agents.adapters import ddp, launcher, unsupported
 from coterie.agents.adapters.import_hooks import after_import
 from coterie.agents.adapters.patching import AdaptedScript, current_script
-from coterie.agents.adapters.script_sources import Call, reachable_calls
+from coterie.agents.adapters.script_sources import may_call_join
 from coterie.agents.user_loop.api import current_agent
-from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
 
 # Each entry names a library's module, and the function in this package that patches it.
 PATCHES: tuple[tuple[str, str], ...] = (
@@ -27,35 +27,29 @@ PATCHES: tuple[tuple[str, str], ...] = (
 
 
 @contextmanager
-def adapters_installed(me: GroupAgent, path: Path, num_ranks: int) -> Iterator[AdaptedScript]:
+def adapters_installed(
+    me: GroupAgent, path: Path, context: ScriptContext
+) -> Iterator[AdaptedScript]:
     """Connect this thread's script to `me`, through `coterie.join()` or through an adapter."""
     watch_imports()
-    script = AdaptedScript(me)
+    script = AdaptedScript(me, context)
+    script.has_asked_for_rank = script.launcher == "python"
+    # A script may train alone before it joins, even with a framework.
+    script.has_joined = not script.has_ranks and may_call_join(path)
+    remedy = ddp.NO_LOOP_REMEDY if script.has_ranks else unsupported.JOIN_REMEDY
     script_token, agent_token = current_script.set(script), current_agent.set(script.join)
     try:
-        with _guarded(script, path, reachable_calls(path), num_ranks):
+        with (
+            launcher.watching_for_ranks(script),
+            ddp.as_rank_zero(script) if script.has_ranks else nullcontext(),
+            nullcontext()
+            if script.has_joined
+            else unsupported.refusing_unshared_steps(script, remedy),
+        ):
             yield script
     finally:
         current_agent.reset(agent_token)
         current_script.reset(script_token)
-
-
-@contextmanager
-def _guarded(
-    script: AdaptedScript, path: Path, calls: Sequence[Call], num_ranks: int
-) -> Iterator[None]:
-    if any(call.name == "coterie.join" for call in calls):  # it may train alone before that
-        script.has_joined = True
-        yield
-    elif ddp.is_torchrun_script(calls):
-        with (
-            ddp.as_rank_zero(script, path, num_ranks, calls),
-            unsupported.refusing_unshared_steps(script, ddp.NO_LOOP_REMEDY),
-        ):
-            yield
-    else:
-        with unsupported.refusing_unshared_steps(script, unsupported.JOIN_REMEDY):
-            yield
 
 
 @functools.cache
@@ -65,6 +59,7 @@ def watch_imports() -> None:
         after_import(module, functools.partial(_patch, function))
     for module in unsupported.ENTRY_POINTS:
         after_import(module, unsupported.patch)
+    launcher.patch()
 
 
 def _patch(function: str, module: ModuleType) -> None:

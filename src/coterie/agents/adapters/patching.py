@@ -13,12 +13,17 @@ import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
-from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.config.job import Launcher
 from coterie.errors import JobError
+from coterie.transport.control.rank_messages import Relaunch
 
 T = TypeVar("T")
+REAL_RANKS_REMEDY = (
+    "To run the script as under torchrun, start a new run with --script-mode real-ranks."
+)
 
 
 class RealRanksNeeded(JobError):
@@ -33,13 +38,45 @@ class AdaptedScript:
     """A script that `coterie run` started, and what the adapters know about it."""
 
     me: GroupAgent
+    context: ScriptContext
     has_joined: bool = False  # whether the script has called `coterie.join()`
+    has_framework: bool = False  # whether it has begun to use one whose batches can be shared
+    has_asked_for_rank: bool = False
     _states: dict[Any, Any] = field(default_factory=dict)
 
     def join(self) -> GroupAgent:
         """Return the agent to the script. Adapters step aside, unless one is training already."""
+        self.note_framework("coterie.join()")
         self.has_joined |= self.me.things is None
         return self.me
+
+    @property
+    def launcher(self) -> Launcher:
+        """How the script was expected to be started when it began."""
+        assert self.context.job.script is not None
+        return self.context.job.script.launcher
+
+    @property
+    def has_ranks(self) -> bool:
+        """Whether the script has the variables of torchrun, although its batches are shared."""
+        return self.context.job.has_ranks
+
+    def relaunch(self, launcher: Launcher, reason: str) -> None:
+        """Start the script again on all agents, or return if it has already taken a step."""
+        if not (self.me.has_begun() and self.me.loop.num_step_calls):
+            self.context.relaunch(Relaunch(earlier=self.launcher, launcher=launcher, reason=reason))
+
+    def use_real_ranks(self, reason: str) -> NoReturn:
+        """Start again with real ranks, or raise JobError if the user has to choose them."""
+        if self.context.job.script_mode == "auto":
+            self.relaunch("torchrun", reason)
+        raise JobError(f"{reason} {REAL_RANKS_REMEDY}") from None
+
+    def note_framework(self, name: str) -> None:
+        """Record that the script uses a framework, which must not see the variables of torchrun."""
+        self.has_framework = True
+        if self.launcher == "maybe-torchrun":
+            self.relaunch("python", f"The script uses {name}.")
 
     def state(self, kind: Callable[[], T]) -> T:
         """Return this script's instance of an adapter's class, and create it on first use."""
@@ -82,7 +119,10 @@ class Library:
         def patched(*args: Any, **options: Any) -> Any:
             if (script := adapted_script()) is None:
                 return original(*args, **options)
-            return replacement(script, original, *args, **options)
+            try:
+                return replacement(script, original, *args, **options)
+            except RealRanksNeeded as error:  # The script must not get to handle it.
+                script.use_real_ranks(str(error))
 
         setattr(owner, name, found.getter(patched) if isinstance(found, property) else patched)
 

@@ -1,24 +1,17 @@
-"""Reads the source of a script and of the modules beside it, before the script runs."""
+"""Finds a script's modules and its calls of `coterie.join`. No script is refused for them."""
 
 from __future__ import annotations
 
 import ast
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
-
-@dataclass(frozen=True)
-class Call:
-    """A call of an imported function, such as `torch.distributed.all_gather` at `train.py:12`."""
-
-    name: str
-    place: str
+JOIN = "coterie.join"
 
 
-def reachable_calls(script: Path) -> list[Call]:
-    """Return the calls of imported functions that the script may make.
+def may_call_join(script: Path) -> bool:
+    """Return whether a script may call `coterie.join`.
 
     Utility modules hold much unused code, so a function or class at the top of a module counts only
     if it is decorated or other reachable code mentions its name.
@@ -32,7 +25,6 @@ def reachable_calls(script: Path) -> list[Call]:
                 unused[node.name].append((path, node))
             else:
                 pending.append((path, node))
-    calls = []
     while pending:
         path, statement = pending.pop(0)
         for part in ast.walk(statement):
@@ -40,9 +32,9 @@ def reachable_calls(script: Path) -> list[Call]:
                 name = _imported_name(part, aliases[path]) or ast.unparse(part)
                 if not name.startswith("torch."):
                     pending += unused.pop(name.rpartition(".")[2], [])
-            elif isinstance(part, ast.Call) and (name := _imported_name(part.func, aliases[path])):
-                calls.append(Call(name, f"{path.name}:{part.lineno}"))
-    return calls
+            elif isinstance(part, ast.Call) and _imported_name(part.func, aliases[path]) == JOIN:
+                return True
+    return False
 
 
 def calls_join(path: Path) -> bool:
@@ -54,7 +46,7 @@ def calls_join(path: Path) -> bool:
         return False
     aliases = dict(_imports(tree))
     calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
-    return any(_imported_name(call.func, aliases) == "coterie.join" for call in calls)
+    return any(_imported_name(call.func, aliases) == JOIN for call in calls)
 
 
 def _may_be_registered(node: ast.FunctionDef | ast.ClassDef) -> bool:

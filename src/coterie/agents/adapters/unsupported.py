@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.agents.adapters.patching import AdaptedScript, Library, adapted_script
-from coterie.agents.adapters.script_sources import Call, calls_join
+from coterie.agents.adapters.refusals import real_ranks_needed
+from coterie.agents.adapters.script_sources import calls_join
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 
@@ -26,6 +27,8 @@ ENTRY_POINTS = {
     "torch.distributed.optim": ("sharding", "ZeroRedundancyOptimizer"),
     "torch.distributed.device_mesh": ("sharding", "init_device_mesh"),
     "deepspeed": ("sharding", "initialize", "init_distributed"),
+    "lightning.fabric": ("fabric", "Fabric"),
+    "lightning_fabric": ("fabric", "Fabric"),
     "horovod.torch": ("launcher", "init"),
 }
 COLLECTIVES = (
@@ -68,7 +71,10 @@ def script_place() -> str:
 
 def refuse(row: str, name: str, /, *_: object, **__: object) -> NoReturn:
     """Raise JobError for something that the script uses at its current line."""
-    raise JobError(unsupported(f"script/{row}", f"`{name}` at {script_place()}"))
+    detail = f"`{name}` at {script_place()}"
+    if row == "launcher":  # Real ranks do not help such a script.
+        raise JobError(unsupported("script/launcher", detail))
+    raise real_ranks_needed(f"shared/{row}", detail)
 
 
 def patch(module: ModuleType) -> None:
@@ -79,15 +85,6 @@ def patch(module: ModuleType) -> None:
         found: Callable[..., Any] | None = getattr(module, name, None)
         owner, attribute = (found, "__init__") if isinstance(found, type) else (module, name)
         library.patch(owner, attribute, partial(refuse, row, f"{module.__name__}.{name}"))
-
-
-def check_collectives(calls: Iterable[Call]) -> None:
-    """Raise JobError for an unsupported collective, which may otherwise run only after an epoch."""
-    for call in calls:
-        module, _, name = call.name.rpartition(".")
-        is_differentiable = module.startswith("torch.distributed.nn")
-        if is_differentiable or (module == "torch.distributed" and name in COLLECTIVES):
-            raise JobError(unsupported("script/collective", f"`{call.name}` at {call.place}"))
 
 
 def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractContextManager[object]:
@@ -104,6 +101,8 @@ def refusing_unshared_steps(script: AdaptedScript, remedy: str) -> AbstractConte
         files = (s.get("__file__") for s in scopes if _package(s) not in _LIBRARIES)
         script.has_joined = any(calls_join(Path(file)) for file in files if isinstance(file, str))
         if not script.has_joined:
+            if script.has_asked_for_rank and not script.has_ranks:
+                script.relaunch("torchrun", "The script trains alone because it has found no rank.")
             name = type(optimizer).__name__
             raise JobError(
                 NOT_JOINED_ERROR.format(optimizer=name, place=script_place(), remedy=remedy)

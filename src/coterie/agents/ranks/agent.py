@@ -7,7 +7,6 @@ import shutil
 import tempfile
 import time
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -169,7 +168,7 @@ class RankAgent:
                 write_snapshot(setup.snapshots.restore_folder, received)
             variables = torchrun_environment(setup, slot, order.num_nodes)
             variables |= {"OMP_NUM_THREADS": str(num_threads), **identity_environment()}
-            self._ranks.append(RankProcess(setup, variables, partial(self._show, slot.rank)))
+            self._ranks.append(RankProcess(setup, variables, self._client.send))
             self._update(backend=describe_backend(setup.network))
 
     def _end_ranks(self) -> None:
@@ -207,9 +206,6 @@ class RankAgent:
                 extra_bytes = 0 if self._hosting.device == "cpu" else GPU_CONTEXT_BYTES
                 num_bytes = fields["num_bytes"] + extra_bytes
                 self._update(rank_bytes=max(self._status.rank_bytes, num_bytes))
-
-    def _show(self, rank: int, output: messages.ScriptOutput) -> None:
-        self._client.send(output.model_copy(update={"rank": rank}))
 
     def _update(self, **fields: object) -> None:
         self._status = self._status.model_copy(update=fields)

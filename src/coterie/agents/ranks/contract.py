@@ -88,5 +88,6 @@ class RankSetup:
     snapshots: SnapshotSettings
     reports: Path  # the file to which the rank appends its reports, as lines of JSON
     agent_pid: int
+    device: str = "cpu"
     rest_ratio: float = 0.0  # the pause after a step, relative to the step's CPU time
     access: RunAccess | None = None

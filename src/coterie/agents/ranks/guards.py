@@ -59,7 +59,9 @@ class RankGuards:
     def _prefer_shared_batches(self, name: str) -> None:
         if self._is_on_trial:
             reason = f"The script uses {name}."
-            self._link.report("relaunch", earlier="maybe-torchrun", launcher="python", reason=reason)
+            self._link.report(
+                "relaunch", earlier="maybe-torchrun", launcher="python", reason=reason
+            )
             threading.Event().wait()  # The agent kills this process.
 
     def _join(self) -> NoReturn:

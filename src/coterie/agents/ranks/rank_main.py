@@ -30,7 +30,6 @@ from coterie.errors import EXIT_FAILED, CoterieError, quoted
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.torch_device import (
     active_accelerator,
-    best_device,
     is_machine_error,
     is_out_of_memory,
     peak_bytes,
@@ -67,7 +66,6 @@ def main() -> None:
         link.report("error", error=quoted(error)[:MAX_ERROR_CHARS], fault=fault_of(error))
         if not isinstance(error, CoterieError) and fault_of(error) != "network":
             print(describe_error(error), file=sys.stderr)
-        link.report("failed")
         sys.exit(EXIT_FAILED)
 
 

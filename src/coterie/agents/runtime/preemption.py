@@ -42,7 +42,7 @@ def leave_on_sigterm(client: ControlClient) -> None:
             threading.Thread(target=leave, daemon=True).start()
 
     signal.signal(signal.SIGTERM, on_signal)
-    _protect_forked_children()
+    protect_forked_children()
 
 
 def wait_for_dismissal(client: ControlClient) -> None:
@@ -54,7 +54,7 @@ def wait_for_dismissal(client: ControlClient) -> None:
 
 
 @functools.cache
-def _protect_forked_children() -> None:
+def protect_forked_children() -> None:
     """Make children such as DataLoader workers survive a SIGTERM that the agent did not send.
 
     The agent needs them for its last steps, and PyTorch raises an exception when a worker dies.

@@ -45,7 +45,7 @@ from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import JobError, TrainingError
 from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.torch_device import fork_random_state, is_out_of_memory
+from coterie.machine.torch_device import fork_random_state, is_machine_error
 from coterie.runs.best_weights import BestScore
 from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
@@ -60,12 +60,8 @@ from coterie.transport.control.messages import (
     TrackersWanted,
     WireMessage,
 )
+from coterie.transport.control.rank_messages import Relaunch
 
-# Wrong paths are the script's errors.
-PATH_ERRORS = (
-    *(FileNotFoundError, FileExistsError, PermissionError),
-    *(IsADirectoryError, NotADirectoryError),
-)
 UNSHARED_STEPS_WARNING = (
     "The script left its loop between two synchronisations of local steps, so agents ended with "
     "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
@@ -101,6 +97,7 @@ class ScriptContext:
     send: Callable[[WireMessage], None]
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
     file_sender: FileSender = field(default_factory=FileSender)
+    relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
 
 
 class GroupAgent(ScriptAgent):
@@ -525,12 +522,6 @@ def _num_copies(loop: ScriptLoop) -> int:
     batch = loop.open_step.current if loop.open_step else None
     is_doubled = batch and batch.copies == len(batch.indices) == 2 and len(set(batch.indices)) == 1
     return 2 if is_doubled else 1
-
-
-def is_machine_error(error: Exception) -> bool:
-    """Return whether an exception may concern only this machine, such as its memory or disk."""
-    is_local = isinstance(error, OSError | torch.AcceleratorError)
-    return is_out_of_memory(error) or (is_local and not isinstance(error, PATH_ERRORS))
 
 
 class GroupScores:

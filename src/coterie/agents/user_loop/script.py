@@ -11,11 +11,11 @@ from traceback import walk_tb
 
 from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
-from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext, is_machine_error
+from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.config.job import Job
 from coterie.errors import CoterieError, quoted
+from coterie.machine.torch_device import is_machine_error
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
@@ -37,7 +37,7 @@ def run_script(context: ScriptContext) -> str:
     prints = ScriptPrints(agent.send_output)
     try:
         with prints.forwarded(), agent.running():
-            _execute_script(context.job, agent)
+            _execute_script(context, agent)
         print(RETURNED_LINE, flush=True)
         agent.end()
     except AgentFailed:
@@ -95,15 +95,15 @@ def _report_failure(
     return reason
 
 
-def _execute_script(job: Job, agent: GroupAgent) -> None:
-    script = job.script
+def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
+    job, script = context.job, context.job.script
     assert script is not None
     path = script.locate(job.root)
     try:
         with (
             as_main(path, script.args),
             repeatable(job.deterministic),
-            adapters_installed(agent, path, job.num_ranks),
+            adapters_installed(agent, path, context),
         ):
             _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
     except BaseException as end:

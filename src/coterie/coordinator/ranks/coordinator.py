@@ -222,7 +222,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             failed_s = attempt.failed_at_s = attempt.failed_at_s or run.now_s
             members = run.membership.members
             heard_s = [members[n].detector.last_heard_s for n in attempt.ranks if n in members]
-            if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S:
+            is_settling = any(status.is_settling for status in run.statuses.values())
+            if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S and not is_settling:
                 self._handle_failure(attempt)
         elif len(attempt.exits) == run.job.num_ranks:
             run.has_begun = True

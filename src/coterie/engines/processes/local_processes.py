@@ -25,6 +25,7 @@ from coterie.engines.processes.fork_client import (
 from coterie.errors import EXIT_REFUSED
 from coterie.machine.child_process import (
     EXIT_DONE,
+    EXIT_RELAUNCH,
     NO_PID,
     AdoptedProcess,
     ProcessHandle,
@@ -199,6 +200,9 @@ class LocalAgents(AgentSupervisor):
     def reap(self, now_s: float, restart_after_s: float) -> Iterator[AgentExit]:
         for name, process in self.processes.items():
             if process.restart_at_s is None and (exit_code := process.popen.poll()) is not None:
+                if exit_code == EXIT_RELAUNCH:
+                    process.popen = self._start_agent(name, process.throttle)
+                    continue
                 process.restart_at_s = float("inf")
                 may_restart = process.starts.record_exit(time.monotonic())
                 if may_restart and exit_code not in (EXIT_DONE, EXIT_REFUSED):

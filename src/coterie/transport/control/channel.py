@@ -63,6 +63,9 @@ COORDINATOR_TIMEOUT_S = 120.0  # An agent gives up after this long without a mes
 CONNECT_TIMEOUT_S = 15.0  # After this long without a connection, nothing is listening.
 
 _PROCESS_TOKEN = secrets.token_hex(8)  # identifies this process when it reconnects
+# An agent's ranks and its relaunched process stay admitted after a temporary key has expired.
+IDENTITY_VARIABLE = "COTERIE_AGENT_IDENTITY"
+_INHERITED_IDENTITY = os.environ.pop(IDENTITY_VARIABLE, "")
 
 MAX_UNSENT_BYTES = 1 << 14
 
@@ -127,7 +130,7 @@ class ControlClient:
         self._send_lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._shared_values: dict[str, str] = {}
         self._has_shared_value = threading.Condition()
-        self._stop_reason = ""  # why this agent has to leave at once
+        self.stop_reason = ""  # why this agent has to leave at once
         self._is_closed = False
         self._newest_membership = (0, False)  # its version, and whether it was urgent
         self._was_accepted = False  # true after the first handshake, which proves the key
@@ -171,16 +174,23 @@ class ControlClient:
     def share_value(self, own: SharedValue) -> str:
         """Wait for the value that all agents agree on. Any thread may call this."""
         while own.key not in self._shared_values:
-            if self._stop_reason:
-                raise TrainingError(self._stop_reason)
+            if self.stop_reason:
+                raise TrainingError(self.stop_reason)
             self.send(own)
             with self._has_shared_value:
                 self._has_shared_value.wait_for(
-                    lambda: own.key in self._shared_values or bool(self._stop_reason), REPEAT_S
+                    lambda: own.key in self._shared_values or bool(self.stop_reason), REPEAT_S
                 )
         if own.collected_in is not None:  # a script may collect values in every step
             return self._shared_values.pop(own.key)
         return self._shared_values[own.key]
+
+    def send_until_stopped(self, message: WireMessage) -> None:
+        """Repeat a message until this agent is told to leave at once, or gives up."""
+        while not (self.stop_reason or self.inbox.has_message(Stop)):
+            self.send(message)
+            with self._has_shared_value:
+                self._has_shared_value.wait_for(lambda: bool(self.stop_reason), REPEAT_S)
 
     def close(self) -> None:
         """Send what is queued, then disconnect."""
@@ -290,7 +300,7 @@ class ControlClient:
     def _put(self, message: Any) -> None:
         if isinstance(message, Stop) and message.at_once:
             with self._has_shared_value:
-                self._stop_reason = message.reason
+                self.stop_reason = message.reason
                 self._has_shared_value.notify_all()
         if not self.intercept(message):
             self.inbox.put(message)
@@ -298,7 +308,12 @@ class ControlClient:
 
 def make_identity(name: str) -> str:
     """Return the identity by which this process is recognised when it reconnects."""
-    return f"{name}:{os.getpid()}:{_PROCESS_TOKEN}"
+    return f"{name}:{identity_environment()[IDENTITY_VARIABLE]}"
+
+
+def identity_environment() -> dict[str, str]:
+    """Return the variable with which another process inherits this one's identity."""
+    return {IDENTITY_VARIABLE: _INHERITED_IDENTITY or f"{os.getpid()}:{_PROCESS_TOKEN}"}
 
 
 def name_of_agent(identity: bytes) -> str:

@@ -23,11 +23,14 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
+from coterie.transport.control.rank_messages import RankOrder, RanksSaved, RankStatus, Relaunch
 
 _BY_KIND = Field(discriminator="kind")
-_AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(Annotated[AgentMessage | LearnerMessage, _BY_KIND])
+_AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(
+    Annotated[AgentMessage | LearnerMessage | Relaunch | RankStatus | RanksSaved, _BY_KIND]
+)
 _COORDINATOR_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[CoordinatorMessage | AssignLearners, _BY_KIND]
+    Annotated[CoordinatorMessage | AssignLearners | RankOrder, _BY_KIND]
 )
 
 

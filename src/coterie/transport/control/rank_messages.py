@@ -29,6 +29,7 @@ class Relaunch(WireMessage):
     STOP_REASON: ClassVar[str] = "the script starts again"
 
     kind: Literal["relaunch"] = "relaunch"
+    earlier: Launcher
     launcher: Launcher
     reason: str
 
@@ -63,6 +64,7 @@ class RankStatus(WireMessage):
     attempt: Count = 0
     backend: str = ""  # a sentence about the collectives
     exits: dict[int, RankExit] = Field(default_factory=dict)
+    is_settling: bool = False  # whether an exit or a snapshot is about to be reported
     progress: TrainedSoFar | None = None
     stop_reason: str = ""  # why Coterie has ended the script
 

@@ -1,0 +1,22 @@
+"""Decides whether a script may start again in another mode, and announces that."""
+
+from __future__ import annotations
+
+from coterie.config.job import Job
+from coterie.coordinator.ranks.run_state import RanksRun
+from coterie.coordinator.separate.run_state import SeparateRun
+from coterie.coordinator.state.run_state import Run
+from coterie.runs import events
+from coterie.transport.control.rank_messages import Relaunch
+
+
+def has_trained(run: Run | SeparateRun | RanksRun) -> bool:
+    """Return whether the script has taken a step, after which its mode must stay."""
+    return run.has_begun and not (isinstance(run, Run) and not run.progress.ledger.num_steps)
+
+
+def relaunch_event(job: Job, request: Relaunch) -> events.ScriptMode:
+    """Say why the script starts again, given the job with which it does."""
+    mode = "real ranks" if job.has_real_ranks else "shared batches"
+    how = "the variables of torchrun" if job.has_ranks and not job.has_real_ranks else mode
+    return events.ScriptMode(text=f"{request.reason} It starts again with {how}.", is_relaunch=True)
