@@ -3,7 +3,8 @@
 import pytest
 
 from coterie.agents.adapters.install import watch_imports
-from coterie.agents.adapters.patching import AdaptedScript, RealRanksNeeded, current_script
+from coterie.agents.adapters.patching import AdaptedScript, current_script
+from coterie.errors import JobError
 from tests.support.refusals import refusal
 from tests.support.script_threads import STOP, group, run_agents, steps
 
@@ -36,9 +37,9 @@ def trainer(name, module):
 )
 def test_the_error_says_what_the_script_does(text, message):
     def train(me):
-        current_script.set(AdaptedScript(me))
+        current_script.set(AdaptedScript(me, me._context))
         exec(HEAD + text, {})
 
     watch_imports()
-    with pytest.raises(RealRanksNeeded, match=message):
+    with pytest.raises(JobError, match=message):
         run_agents(train, {"a": [group(1, "a"), *steps(1, 0, 1, {"a": 8}), STOP]})

@@ -1,4 +1,4 @@
-"""An unchanged DDP script gives the result that it has on a real process group."""
+"""With shared batches, a DDP script gives the result that it has on a real process group."""
 
 import pytest
 import torch
@@ -7,7 +7,7 @@ from tests.support.unchanged_runs import UnchangedRuns
 
 pytestmark = pytest.mark.processes
 long = pytest.mark.long
-EXACT = ("--exact", "--ranks", 2)
+EXACT = ("--exact", "--ranks", 2, "--script-mode", "shared-batches")
 
 
 def plain_run(folder, **options):
@@ -22,7 +22,7 @@ def test_weights_metrics_and_early_stopping_equal_those_of_two_ranks(tmp_path, n
     equal_shares = ("--strategy", "all-reduce", "--set", "deterministic=true")
     screen = runs.run_shared(*EXACT, *equal_shares, num_agents=num_agents)
     assert "global batch size of 24" in screen
-    assert "may append to, rename or delete a file (at with_ddp.py:" in screen
+    assert "the script reduces itself" in screen
     runs.assert_equal("weights", "epoch", "evaluated", "trained")
     assert torch.load(runs.shared / "result.pt")["epoch"] < 7
 

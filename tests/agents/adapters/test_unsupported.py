@@ -5,8 +5,6 @@ import sys
 
 import pytest
 
-from coterie.agents.adapters.ddp import is_torchrun_script
-from coterie.agents.adapters.script_sources import Call, reachable_calls
 from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
 from tests.support.refusals import refusal
 
@@ -16,6 +14,7 @@ model, data = torch.nn.Linear(1, 1), torch.ones(12, 1)
 optimizer = torch.optim.SGD(model.parameters())
 """
 DDP = "dist.init_process_group('nccl'); model = torch.nn.parallel.DistributedDataParallel(model)\n"
+SHARED_DDP = {"launcher": "torchrun", "script_mode": "shared-batches"}
 LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSampler(data))):
     if i % 2: optimizer.step()"""
 
@@ -23,34 +22,30 @@ LEFT_OVER = """for i, x in enumerate(DataLoader(data, 2, sampler=DistributedSamp
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("optimizer.step()", "SGD.step() at train.py:5 without having joined"),
         (DDP + "for x in DataLoader(data): optimizer.step()", "and a DistributedSampler"),
-        (DDP + "1 / 0\ndist.all_gather([], data)", "`torch.distributed.all_gather` at train.py:7"),
+        (DDP + "dist.all_gather([], data)", "`all_gather` at train.py:6"),
         (DDP + "getattr(dist, 'send')(data, 1)", "`send` at train.py:6"),
         (DDP + "dist.broadcast(data, src=1)", "`broadcast` at train.py:6"),
         (DDP + "torch.multiprocessing.spawn(print)", refusal("script/launcher")),
-        (DDP + "dist.new_group([0])", refusal("script/collective")),
-        (DDP + "model.register_comm_hook(None, print)", refusal("script/hook")),
+        (DDP + "dist.new_group([0])", refusal("shared/collective")),
+        (DDP + "model.register_comm_hook(None, print)", refusal("shared/hook")),
         (
             DDP + "iter(DataLoader(data, batch_sampler=DistributedSampler(data)))",
-            refusal("script/batch-sampler"),
+            refusal("shared/batch-sampler"),
         ),
-        (DDP + "part = data[dist.get_rank() :: 2]", "without a sampler (at train.py:6)"),
-        (DDP + "at = rank * 6\nSubset(data, range(at, at + 6))", "sampler (at train.py:7)"),
-        (DDP + "data.shard(num_shards=2, index=args.rank)", refusal("script/manual-shards")),
         (DDP + LEFT_OVER, "after the last batch of an epoch"),
-        ("dist.init_process_group('gloo', rank=0, world_size=8)", refusal("script/world")),
+        ("dist.init_process_group('gloo', rank=0, world_size=8)", refusal("shared/world")),
         (
             "from torch.distributed.fsdp import fully_shard\nfully_shard(model)",
-            refusal("script/sharding"),
+            refusal("shared/sharding"),
         ),
         ("from torch.distributed import fsdp\nfsdp.FullyShardedDataParallel(model)", "train.py:6"),
     ],
 )
 def test_the_refusal_names_the_script_s_own_code(tmp_path, text, message):
     orders = Orders()
-    assert message in run(tmp_path, PLAIN + text, orders, num_agents=2)
-    assert [type(each).__name__ for each in orders.sent] == ["JobRefused"]
+    assert message in run(tmp_path, PLAIN + text, orders, num_agents=2, **SHARED_DDP)
+    assert orders.sent[-1].kind == "job-refused"
     assert "WORLD_SIZE" not in os.environ
 
 
@@ -76,30 +71,17 @@ if __name__ == "__main__": optimizer.step(); train()"""
     assert ending == "the script ended"
 
 
-def test_only_the_helpers_that_a_script_uses_count(tmp_path):
-    helpers = "from torch.distributed import gather as g, send\ndef a(): g()\ndef b(): send()"
-    (tmp_path / "helpers.py").write_text(helpers)
-    (tmp_path / "train.py").write_text("from helpers import a as collect, b\ncollect()")
-    calls = reachable_calls(tmp_path / "train.py")
-    assert calls[1:] == [Call("torch.distributed.gather", "helpers.py:2")]
-
-
-def test_a_framework_s_script_does_not_get_the_variables_of_torchrun():
-    group = Call("torch.distributed.init_process_group", "")
-    assert is_torchrun_script([group, Call("transformers.AutoModel.from_config", "")])
-    assert not is_torchrun_script([group, Call("transformers.Trainer", "")])
-
-
-def test_a_tracker_and_a_loss_with_class_weights_are_reported(tmp_path):
-    text = """if False: import wandb; wandb.init()
-sampler = DistributedSampler(data[:8]); sampler.set_epoch(0)
+def test_own_reductions_and_a_loss_with_class_weights_are_reported(tmp_path):
+    text = """sampler = DistributedSampler(data[:8]); sampler.set_epoch(0)
 criterion = torch.nn.CrossEntropyLoss(torch.tensor([2.0]))
 for x in DataLoader(data[:8], 2, sampler=sampler):
     (criterion(model(x), torch.zeros(len(x)).long()) + model(x).mean()).backward()
     optimizer.step()"""
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
-    assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
-    assert "may log to wandb (at train.py:6)" in str(orders.sent)
+    assert (
+        run(tmp_path, PLAIN + DDP + text, orders, num_agents=2, **SHARED_DDP) == "the script ended"
+    )
+    assert "reduces itself" in str(orders.sent)
     assert "differs from that of torchrun" in str(orders.sent)
 
 
@@ -107,7 +89,9 @@ def test_a_script_s_own_snapshot_is_refused_in_a_resumed_run(tmp_path):
     text = """model.load_state_dict(model.state_dict())
 sampler = DistributedSampler(data); sampler.set_epoch(2)
 for x in DataLoader(data, 2, sampler=sampler): pass"""
-    assert "skipped twice" in run(tmp_path, PLAIN + DDP + text, Orders(), files={"state": b""})
+    assert "skipped twice" in run(
+        tmp_path, PLAIN + DDP + text, Orders(), files={"state": b""}, **SHARED_DDP
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,7 +99,6 @@ for x in DataLoader(data, 2, sampler=sampler): pass"""
     [
         ("(model(x) @ model(x).T).mean()", "relates the samples"),
         ("model(x).sum() / 17", "not a mean or a sum"),
-        ("model(x).mean(); print(loss / len(sampler))", "its sampler at train.py:8"),
     ],
 )
 def test_results_that_depend_on_the_samples_of_a_rank_are_reported(tmp_path, loss, words):
@@ -123,5 +106,7 @@ def test_results_that_depend_on_the_samples_of_a_rank_are_reported(tmp_path, los
 for x in DataLoader(data[:8], 2, sampler=sampler):
     loss = {loss}; loss.backward(); optimizer.step()"""
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
-    assert run(tmp_path, PLAIN + DDP + text, orders, num_agents=2) == "the script ended"
+    assert (
+        run(tmp_path, PLAIN + DDP + text, orders, num_agents=2, **SHARED_DDP) == "the script ended"
+    )
     assert words in str(orders.sent)

@@ -58,6 +58,10 @@ me.print("stopped" if me.should_stop else "done")
 SCHEDULE = "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)\n"
 
 
+class Relaunched(BaseException):
+    """Stands for the replacement of the agent's process."""
+
+
 class Orders:
     """The only member of its group: what it sends, and its next orders."""
 
@@ -67,6 +71,9 @@ class Orders:
 
     def send(self, message: Any) -> None:
         self.sent.append(message)
+
+    def relaunch(self, message: Any) -> None:
+        raise Relaunched(message)
 
     def execute(self, effect: Any) -> Any:
         match effect:
@@ -122,14 +129,15 @@ def run(
     files: Mapping[str, bytes] = MappingProxyType({}),
     name: str = "agent-0",
     num_agents: int = 1,
+    **keys: str,
 ) -> str:
     path = folder / "train.py"
     path.write_text(text)
-    job = script_job(path, args, {"agents": num_agents})
+    launcher = keys.pop("launcher", "unknown")
+    job = script_job(path, args, {"agents": num_agents, **keys}).with_launcher(launcher)
     hello = messages.Hello(name=name, pid=1, cores=1.0, memory_bytes=1, device="cpu", endpoint="")
-    return run_script(
-        ScriptContext(hello, job, files, orders.execute, orders.send, lambda: orders.lost_reason)
-    )
+    connection = orders.execute, orders.send, lambda: orders.lost_reason
+    return run_script(ScriptContext(hello, job, files, *connection, relaunch=orders.relaunch))
 
 
 @pytest.fixture(autouse=True)

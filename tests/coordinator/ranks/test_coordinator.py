@@ -1,0 +1,237 @@
+"""The coordinator of real ranks, in virtual time."""
+
+from pathlib import Path
+
+import pytest
+
+from coterie.coordinator.ranks.coordinator import RanksCoordinator
+from coterie.launch.choose_trainer import script_job
+from coterie.transport.control import messages
+from coterie.transport.control.file_chunks import split_file
+from coterie.transport.control.rank_messages import (
+    RankExit,
+    RankOrder,
+    RanksSaved,
+    RankStatus,
+    TrainedSoFar,
+)
+
+GB = 10**9
+HOME = "agent-0"
+DONE, KILLED = RankExit(code=0), RankExit(code=-9, fault="machine")
+CUT_OFF = RankExit(code=1, error="connection closed", fault="network")
+RAISED = RankExit(code=1, error="KeyError: 'label'")
+
+
+class Cluster:
+    """Agents on separate machines, which follow orders and report what a test tells them to."""
+
+    def __init__(self, speeds=None, ranks=None, past=(), device="cpu", **keys):
+        speeds = speeds or {HOME: 1, "pc": 1}
+        job = script_job(Path(__file__), [], {"ranks": ranks or len(speeds), **keys})
+        self.coordinator = RanksCoordinator(job.with_launcher("torchrun"), len(speeds), None, past)
+        self.run, self.now_s, self.device = self.coordinator.run, 100.0, device
+        self.run.own_agents = [HOME]
+        self.statuses, self.orders, self.events, self.sent = {}, {}, [], []
+        self.coordinator.start(self.now_s)
+        for name, speed in speeds.items():
+            self.join(name, speed, attempt=1 if past else 0)
+        self.wait(1)
+
+    def join(self, name, speed=1, attempt=0):
+        machine = {"cores": 1, "memory_bytes": 8 * GB, "device": f"{self.device} {name}"}
+        self.send(name, messages.Hello(name=name, pid=1, endpoint=f"{name}:0", **machine))
+        gpus = ("0",) if self.device == "cuda" else ()
+        self.statuses[name] = RankStatus(
+            speed=speed, store_endpoint=f"{name}:1", rank_bytes=GB, attempt=attempt, gpus=gpus
+        )
+
+    def send(self, name, message):
+        self.coordinator.receive(name, message, self.now_s)
+
+    def report(self, name, **fields):
+        self.statuses[name] = self.statuses[name].model_copy(update=fields)
+        self.send(name, self.statuses[name])
+
+    def train(self, num_steps, **fields):
+        self.report(self.run.home, progress=TrainedSoFar(num_steps=num_steps, **fields))
+
+    def save(self, num_steps, files=("model",)):
+        attempt = self.run.attempt.number
+        self.send(HOME, *split_file(attempt, "model", b"%d" % num_steps))
+        self.send(HOME, RanksSaved(attempt=attempt, num_steps=num_steps, files=files, meta={}))
+
+    def wait(self, seconds):
+        for _ in range(int(2 * seconds)):
+            self.now_s += 0.5
+            for name in self.statuses:
+                self.report(name)
+            self.coordinator.tick(self.now_s)
+            for name, order in self.run.outbox.messages:
+                if isinstance(order, RankOrder) and name in self.statuses:
+                    self.orders[name] = order
+                    if order.attempt != self.statuses[name].attempt:
+                        self.report(name, attempt=order.attempt, exits={}, progress=None)
+            self.events += [{"kind": kind, **fields} for kind, fields in self.run.outbox.events]
+            self.sent += self.run.outbox.messages
+            self.run.outbox.clear()
+
+    @property
+    def ranks(self):
+        return self.run.attempt.ranks
+
+    @property
+    def screen(self):
+        return "\n".join(event.get("text", "") for event in self.events)
+
+
+def test_faster_machines_get_more_ranks_and_rank_0_stays_at_home():
+    cluster = Cluster({HOME: 1, "pc": 4, "mac": 2}, ranks=7)
+    assert cluster.ranks == {HOME: [0], "pc": [1, 2, 3, 4], "mac": [5, 6]}
+    assert [slot.local_rank for slot in cluster.orders["mac"].slots] == [0, 1]
+    assert not cluster.orders["mac"].is_one_machine
+    assert "--ranks" not in cluster.screen
+    assert "--ranks 7 would use 100%" in Cluster({HOME: 1, "pc": 4, "mac": 2}).screen
+
+
+def test_ranks_that_share_a_gpu_each_find_it_by_their_local_rank():
+    order = Cluster({HOME: 2, "pc": 1}, ranks=3, device="cuda").orders[HOME]
+    assert [slot.gpus[slot.local_rank] for slot in order.slots] == ["0", "0"]
+    assert order.shares_gpus
+    assert not Cluster(device="cuda").orders[HOME].shares_gpus
+
+
+@pytest.mark.parametrize(
+    "report", [{"rank_bytes": 2.5 * GB}, {"exits": {2: RankExit(code=1, fault="memory")}}]
+)
+def test_ranks_move_if_they_do_not_fit(report):
+    cluster = Cluster({HOME: 1, "pc": 4}, ranks=5)
+    cluster.report("pc", **report)
+    cluster.wait(3)
+    assert cluster.ranks == {HOME: [0, 1], "pc": [2, 3, 4]}
+
+
+def test_the_run_ends_only_when_every_rank_has_ended():
+    cluster = Cluster()
+    cluster.report(HOME, exits={0: DONE})
+    cluster.wait(100)
+    assert not cluster.run.is_done
+    cluster.report("pc", exits={1: DONE})
+    cluster.wait(1)
+    assert cluster.run.is_done
+    assert not cluster.run.failure
+
+
+def test_all_ranks_restart_from_the_newest_complete_snapshot():
+    cluster = Cluster()
+    cluster.train(30)
+    cluster.save(10)
+    cluster.save(20)
+    cluster.save(30, files=("model", "lost"))
+    cluster.report(HOME, exits={0: RAISED})  # A script may wrap the error of its collective.
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(3)
+    assert [(o.attempt, o.restore_files) for o in cluster.orders.values()] == [(2, ("model",))] * 2
+    assert [(n, m.blob) for n, m in cluster.sent if m.kind == "state-chunk"] == [(HOME, b"20")]
+    (note,) = cluster.run.summary().notes
+    assert note.startswith("Rank 1 on pc was killed by signal 9.")
+    assert note.endswith("checkpoint of step 20.")
+
+
+def test_a_script_that_cannot_be_restored_starts_again_and_the_summary_says_so():
+    cluster = Cluster()
+    cluster.save(10)
+    cluster.train(20, why_not_restorable="It trains a second model.")
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(3)
+    assert (cluster.orders[HOME].attempt, cluster.orders[HOME].restore_files) == (2, ())
+    assert "its own checkpoint" in cluster.run.summary().notes[0]
+
+
+def test_a_short_silence_costs_nothing_and_a_long_one_keeps_the_world_size():
+    cluster = Cluster()
+    del cluster.statuses["pc"]
+    cluster.wait(50)
+    assert cluster.run.attempt.number == 1
+    cluster.wait(15)
+    assert cluster.ranks == {HOME: [0, 1]}
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_rank_0_moves_only_if_its_agent_stays_away(returns):
+    cluster = Cluster()
+    del cluster.statuses[HOME]
+    cluster.coordinator.handle_loss(HOME, "killed", cluster.now_s)
+    cluster.wait(5)
+    if returns:
+        cluster.join(HOME)
+    cluster.wait(10)
+    assert cluster.run.attempt.agent_of(0) == (HOME if returns else "pc")
+    assert ("Rank 0 runs on pc" in str(cluster.run.summary().notes)) != returns
+
+
+@pytest.mark.parametrize(
+    ("end", "words"), [(RAISED, "Rank 1 on pc failed: KeyError"), (DONE, "1 had already ended")]
+)
+def test_a_mistake_of_the_script_ends_the_run_with_its_cause(end, words):
+    cluster = Cluster()
+    cluster.report(HOME, exits={0: CUT_OFF})
+    cluster.report("pc", is_settling=True)
+    cluster.wait(5)
+    cluster.report("pc", exits={1: end}, is_settling=False)
+    cluster.wait(1)
+    assert words in cluster.run.failure
+    assert cluster.run.num_attempts == 1
+
+
+@pytest.mark.parametrize(("steps", "fails"), [([5, 5, 5, 5], True), ([5, 6, 7, 8, 9], False)])
+def test_restarts_end_if_training_gets_no_further(steps, fails):
+    cluster = Cluster()
+    for num_steps in steps:
+        cluster.train(num_steps)
+        cluster.report("pc", exits={1: KILLED})
+        cluster.wait(3)
+    assert ("4 times" in cluster.run.failure) == fails == cluster.run.is_done
+
+
+def test_a_newcomer_that_cannot_run_the_script_does_not_end_the_run():
+    cluster = Cluster()
+    cluster.train(5)
+    cluster.join("new", speed=9)
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(3)
+    assert cluster.ranks == {HOME: [0], "new": [1]}
+    cluster.report("new", exits={1: RAISED})
+    cluster.wait(3)
+    assert cluster.ranks == {HOME: [0], "pc": [1]}
+
+
+def test_an_agent_leaves_after_the_ranks_have_saved():
+    cluster = Cluster()
+    cluster.train(5)
+    cluster.send("pc", messages.LeaveRequest())
+    cluster.wait(3)
+    assert cluster.orders[HOME].num_save_requests == 1
+    assert ("pc", messages.Dismissal()) not in cluster.sent
+    cluster.save(6)
+    cluster.wait(3)
+    assert ("pc", messages.Dismissal()) in cluster.sent
+    assert cluster.ranks == {HOME: [0, 1]}
+
+
+def test_a_time_limit_stops_the_ranks():
+    cluster = Cluster(until={"minutes": 1})
+    cluster.train(5)
+    cluster.wait(61)
+    assert cluster.orders[HOME].should_stop
+    cluster.report("pc", exits={1: CUT_OFF})
+    cluster.report(HOME, exits={0: DONE}, stop_reason="interrupted")
+    cluster.wait(1)
+    assert cluster.run.end_reason.startswith("minutes")
+    assert not cluster.run.failure
+
+
+def test_a_new_coordinator_keeps_the_running_ranks():
+    cluster = Cluster(past=Cluster().events)
+    cluster.wait(100)
+    assert [(order.attempt, order.slots) for order in cluster.orders.values()] == [(1, ())] * 2

@@ -1,0 +1,44 @@
+"""Options and stored runs decide a script's mode where they need one."""
+
+from pathlib import Path
+
+import pytest
+
+from coterie.errors import JobError
+from coterie.launch.choose_trainer import script_job
+from coterie.launch.script_mode import pin_script_mode
+
+SHARED = {"job": {"ranks": 3}}
+REAL = {**SHARED, "has_real_ranks": True}
+
+
+def pin(meta, **keys):
+    return pin_script_mode(script_job(Path(__file__), [], {"agents": 2, **keys}), meta)
+
+
+@pytest.mark.parametrize(
+    ("meta", "keys", "mode", "ranks"),
+    [
+        ({}, {"strategy": "all-reduce"}, "auto", 2),
+        ({}, {"strategy": "diloco(8)"}, "shared-batches", 2),
+        ({}, {"script_mode": "real-ranks", "ranks": 7}, "real-ranks", 7),
+        (SHARED, {}, "shared-batches", 3),
+        (REAL, {}, "real-ranks", 3),
+    ],
+)
+def test_the_mode_and_the_world_size_are_pinned(meta, keys, mode, ranks):
+    job = pin(meta, **keys)
+    assert (job.script_mode, job.ranks, job.has_real_ranks) == (mode, ranks, mode == "real-ranks")
+
+
+@pytest.mark.parametrize(
+    ("meta", "keys", "words"),
+    [
+        (SHARED, {"script_mode": "real-ranks"}, "another mode"),
+        (REAL, {"ranks": 2}, "state of 3 ranks"),
+        (REAL, {"strategy": "diloco(8)"}, "other than `all-reduce`"),
+    ],
+)
+def test_a_contradiction_is_refused(meta, keys, words):
+    with pytest.raises(JobError, match=words):
+        pin(meta, **keys)
