@@ -223,9 +223,8 @@ def test_only_transport_reaches_the_network(path: Path) -> None:
     reached = {*imports(module), *attributes(module)}
     # The tracker of memory lies there too, and sends nothing.
     network = r"torch\.distributed\b(?!\._tools\.mem_tracker)|zmq\b"
-    if path.as_posix().endswith(
-        "adapters/ddp.py"
-    ):  # it only replaces torch.distributed's functions
+    # These modules watch or provide the `torch.distributed` of a user's script.
+    if re.search(r"adapters/(ddp|launcher)\.py$|agents/ranks/", path.as_posix()):
         network = r"zmq\b"
     assert [name for name in reached if re.match(network, name)] == []
 

@@ -37,7 +37,8 @@ from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.shared_data import Execute, data_access
 from coterie.agents.user_loop.group_agent import ScriptContext
-from coterie.agents.user_loop.script import become_script, run_script
+from coterie.agents.user_loop.main_module import become_script
+from coterie.agents.user_loop.script import run_script
 from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
 from coterie.agents.whole_model import check_memory_limit
 from coterie.config.data_paths import paths_outside_root
@@ -76,7 +77,6 @@ from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, 
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
-from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
@@ -187,13 +187,8 @@ def _join_once(
         restart = partial(_restart, settings, welcome, root)
         joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
         if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
-            return _host_ranks(parsed, joined, forwarder, rest_s)
-        transports.file_sender.serve(client, name)
-        executor = AgentEffectExecutor(name, client, transports, rest_s)
-        connect = partial(FetchClient, endpoint, key, name)
-        data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
-        with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
-            return _run_job(job, joined, execute, learner)
+            return _host_ranks(parsed, joined, forwarder, rest_s), False
+        return _train(job, joined, settings, rest_s, learner)
     finally:
         if transports is not None:
             transports.file_sender.close()
@@ -220,16 +215,31 @@ def _restart(settings: JoinSettings, welcome: Welcome, root: Path) -> None:
         settings.command.run_again()
 
 
-def _host_ranks(
-    job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[float], float]
-) -> tuple[str, bool]:
+def _host_ranks(job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[float], float]) -> str:
     print(describe_work(job), flush=True)
     access = RunAccess(forwarder, joined.key.text(), joined.hello.name) if forwarder else None
     staging_folder = joined.transports.file_sender.staging_folder
     hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access)
     with errors_on_screen(joined.client.send):
         stop = RankAgent(hosting, joined.client).run()
-    return _checked_end(joined.client, stop.reason), stop.reason == Relaunch.STOP_REASON
+    joined.relauncher.follow()
+    return _checked_end(joined.client, stop.reason)
+
+
+def _train(
+    job: dict[str, Any],
+    joined: _Joined,
+    settings: JoinSettings,
+    rest_s: Callable[[float], float],
+    learner: ModelLearner | None,
+) -> tuple[str, bool]:
+    name, client, forwarder = joined.hello.name, joined.client, settings.forwarder_endpoint
+    joined.transports.file_sender.serve(client, name)
+    executor = AgentEffectExecutor(name, client, joined.transports, rest_s)
+    connect = partial(FetchClient, settings.endpoint, joined.key, name)
+    data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
+    with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
+        return _run_job(job, joined, execute, learner)
 
 
 def _run_job(

@@ -20,7 +20,6 @@ from coterie.machine.child_process import EXIT_RELAUNCH, RELAUNCH_KEY_VARIABLE
 from coterie.machine.open_files import flush_open_files
 from coterie.transport.control.channel import ControlClient, identity_environment
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.messages import Goodbye
 from coterie.transport.control.rank_messages import Relaunch
 
 
@@ -65,7 +64,6 @@ class Relauncher:
         """Start again if the coordinator has ordered that."""
         if self.client.stop_reason != Relaunch.STOP_REASON:
             return
-        self.client.send(Goodbye(reason=Relaunch.STOP_REASON))
         self.client.close()
         flush_open_files()
         for child in psutil.Process().children(recursive=True):

@@ -53,6 +53,9 @@ def explain(
         report: dict[str, Any] = {"folder": str(folder), "decisions": decisions}
         if transfers.students:
             report["knowledge"] = transfers.as_dict()
+        if placements := decision_report.explain_ranks(events):
+            report["ranks"] = placements
+            lines += decision_report.describe_ranks(placements)
         if learned:
             report["learned"] = learned
         write_output(report, lines or ["This run has not made a plan yet."])
@@ -165,6 +168,9 @@ def audit(
         }
         lines = [finding.summary for finding in sample_audit.epoch_audits]
         lines += [finding.summary for finding in sample_audit.learner_audits]
+        if not lines and any(e["kind"] == "ranks" for e in StoredEvents(folder / EVENTS_FILE)):
+            report["exact"] = None
+            lines = ["Real ranks draw their own samples, so this run has no record to audit."]
         write_output(report, lines or ["This run has not finished an epoch yet."])
         raise typer.Exit(0 if sample_audit.is_exact else 1)
 

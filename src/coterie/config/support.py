@@ -133,7 +133,7 @@ _SCRIPTS = (
             "launcher",
             "scripts that start their own ranks",
             "Coterie starts the process of each rank.",
-            "Call the training function directly and read `RANK` and `WORLD_SIZE`, as for torchrun.",
+            "Call the training function directly, and read `RANK` and `WORLD_SIZE` in it.",
         ),
         _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
     )

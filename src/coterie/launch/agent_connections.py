@@ -36,11 +36,18 @@ class AgentConnections:
         self._identity_queries = IdentityQueries()
         self._memory = MemoryEvents(log)
         self._num_refused = 0
+        self._outdated: set[bytes] = set()  # of processes that have to start their script again
+
+    def relaunch(self, run: BaseRun) -> None:
+        """Tell all agents to start again, and register their new processes with another run."""
+        for identity in self._names:
+            self._control_server.refuse(identity, Relaunch.STOP_REASON)
+        self._outdated.update(self._names)
+        self._run, self._names, self._identities = run, {}, {}
 
     def receive(self) -> Iterator[tuple[str, Any]]:
         """Yield the messages of registered agents, with a BadMessage for invalid ones."""
-        while (received := self._control_server.receive()) is not None:
-            identity, message = received
+        for identity, message in self._current_messages():
             hello = message.hello if isinstance(message, Reconnected) else message
             if isinstance(hello, Hello):
                 if hello is message and self._is_restart(identity, hello.name):
@@ -60,8 +67,6 @@ class AgentConnections:
                 yield name, message
             elif isinstance(message, BadMessage):
                 self._refuse(identity, str(message))
-            elif isinstance(message, Relaunch) and self._has_relaunched(message):
-                self._control_server.refuse(identity, Relaunch.STOP_REASON)  # It missed the order.
             elif not isinstance(hello, Hello | Goodbye):
                 membership = self._run.membership
                 membership.record_signs_of_life({name_of_agent(identity)}, time.monotonic())
@@ -83,9 +88,13 @@ class AgentConnections:
         self._names = {i: n for i, n in self._names.items() if n != name}
         self._identities.pop(name, None)
 
-    def _has_relaunched(self, request: Relaunch) -> bool:
-        script = self._run.job.script
-        return script is not None and script.launcher != request.earlier
+    def _current_messages(self) -> Iterator[tuple[bytes, Any]]:
+        while (received := self._control_server.receive()) is not None:
+            if (identity := received[0]) not in self._outdated:
+                yield received
+                continue
+            self._run.membership.record_signs_of_life({name_of_agent(identity)}, time.monotonic())
+            self._control_server.refuse(identity, Relaunch.STOP_REASON)
 
     def _is_restart(self, identity: bytes, name: str) -> bool:
         """Return whether a new process has the name of a silent remote agent."""

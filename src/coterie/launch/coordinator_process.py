@@ -31,7 +31,7 @@ from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.ranks.coordinator import RanksCoordinator
-from coterie.coordinator.ranks.relaunch import has_trained, relaunch_event
+from coterie.coordinator.ranks.relaunch import EarlyOutput, has_trained, relaunch_event
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
@@ -73,7 +73,7 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk, Stop
+from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.fetch.broker import FetchBroker
 
@@ -112,6 +112,10 @@ class CoordinatorProcess:
             run_folder, endpoint, launcher_pid, fork_server=fork_server
         )
         self._data_source = DataSourceProcess(run_folder)
+        self._connections = AgentConnections(
+            self._control_server, self.coordinator.run, self._recorder.log
+        )
+        self._early_output = EarlyOutput()
         self._kill_at_s: float | None = None
         self._next_heartbeat_s = self._last_chunk_s = 0.0
         self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
@@ -125,7 +129,6 @@ class CoordinatorProcess:
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         run.source_files = _read_code(self.job)
-        self._connections = AgentConnections(self._control_server, run, self._recorder.log)
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
@@ -256,7 +259,6 @@ class CoordinatorProcess:
                 self.coordinator.reject(name, str(message), time.monotonic())
             elif isinstance(message, Relaunch):
                 self._relaunch(name, message)
-                return
             else:
                 self.coordinator.receive(name, message, time.monotonic())
             self._flush()
@@ -273,9 +275,9 @@ class CoordinatorProcess:
         self.job = self.job.with_launcher(request.launcher)
         write_job_file(self._run_folder, dump_job(self.job))
         self._recorder.log(relaunch_event(self.job, request))
-        stop = Stop(reason=Relaunch.STOP_REASON, at_once=True, should_rejoin=True)
-        self._connections.send_to_all(stop)
         self._set_coordinator(run.is_auto_resumed, ())
+        self._connections.relaunch(self.coordinator.run)
+        self._early_output.restart()
         self.coordinator.start(time.monotonic())
 
     def _handle_exits(self) -> None:
@@ -338,6 +340,8 @@ class CoordinatorProcess:
     def _flush(self) -> None:
         """Write the coordinator's events and checkpoints, and send its messages."""
         run = self.coordinator.run
+        if self.job.script is not None and not has_trained(run):
+            self._early_output.remove_repeats(run.outbox)
         self._recorder.record(run.outbox)
         for kind, fields in run.outbox.events:
             if kind == "agent" and fields["state"] == "ready":

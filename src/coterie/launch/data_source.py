@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.user_loop.api import current_agent
-from coterie.agents.user_loop.script import as_main
+from coterie.agents.user_loop.main_module import as_main
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted

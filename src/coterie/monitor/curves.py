@@ -32,7 +32,7 @@ AGENT_FIELDS: Mapping[str, Mapping[str, str]] = {
 }
 TASK_FIELDS = ("loss", "learning_rate")
 STEP_KINDS = frozenset({"progress", "epoch", "round", "scores", "learned"})
-START_KINDS = STEP_KINDS | {"decision", "homes", "serving"}  # The first one starts the clock.
+START_KINDS = STEP_KINDS | {"decision", "homes", "ranks", "serving"}  # The first starts the clock.
 
 
 def scalars(event: Event) -> dict[str, float]:

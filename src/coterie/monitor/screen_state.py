@@ -28,7 +28,7 @@ STYLES = {
 }
 SHOWN_LABELS = {
     *("new plan", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
-    "backup",
+    *("backup", "mode", "ranks"),
     *STYLES,
 }
 # These stay below a summary.

@@ -85,6 +85,24 @@ def describe_decisions(explained: Iterable[Mapping[str, Any]]) -> list[str]:
     return [printable(line) for each in explained for line in ("", *_decision_lines(each))][1:]
 
 
+def explain_ranks(events: Iterable[Event]) -> list[dict[str, Any]]:
+    """Collect each placement of real ranks with its reasons."""
+    placements = (event for event in events if event.get("kind") == "ranks")
+    return [{k: v for k, v in each.items() if k not in COMMON_FIELDS} for each in placements]
+
+
+def describe_ranks(placements: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Format the result of `explain_ranks` as lines of text.
+
+    >>> describe_ranks([{"text": "pi runs rank 0", "reasons": ["It is alone."]}])
+    ['Placement 1: pi runs rank 0.', '- It is alone.']
+    """
+    lines = []
+    for number, each in enumerate(placements, 1):
+        lines += [f"Placement {number}: {each['text']}.", *(f"- {r}" for r in each["reasons"])]
+    return [*map(printable, lines)]
+
+
 def _decision_entry(event: Event) -> dict[str, Any]:
     chosen = dict(event.get("chosen") or {})
     return {

@@ -17,7 +17,7 @@ from tests.agents.user_loop.test_script import (
 )
 
 HEAD = "import os; " + PLAIN
-SHARD = "from torch.distributed.fsdp import fully_shard\ntry: fully_shard(model)\nexcept: pass"
+SHARD = "import torch.distributed.fsdp as f\ntry: f.fully_shard(model)\nexcept Exception: pass"
 
 
 @pytest.mark.parametrize(

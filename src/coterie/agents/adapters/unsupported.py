@@ -48,13 +48,14 @@ JOIN_REMEDY = (
     "Lightning's Trainer or DistributedDataParallel."
 )
 _LIBRARIES = ("coterie", "torch", "lightning", "pytorch_lightning", "contextlib", "runpy", "tqdm")
+_LIBRARIES_OF_ENVIRON = ("os", "collections", "_collections_abc")
 
 
 def script_frames() -> Iterator[FrameType]:
     """Yield the frames of the user's code on this thread's stack, from the innermost outwards."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__") != "runpy":
-        if _package(frame.f_globals) not in _LIBRARIES:
+        if _package(frame.f_globals) not in (*_LIBRARIES, *_LIBRARIES_OF_ENVIRON):
             yield frame
         frame = frame.f_back
 

@@ -93,10 +93,9 @@ class RankHosting:
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1
+        fields, reports = job.model_dump(by_alias=True, mode="json"), folder / f"{slot.rank}.jsonl"
         return RankSetup(
-            *(job.model_dump(by_alias=True, mode="json"), network, snapshots),
-            *(folder / f"rank-{slot.rank}.jsonl", os.getpid(), self.device, rest_ratio),
-            self.access,
+            fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio, self.access
         )
 
 

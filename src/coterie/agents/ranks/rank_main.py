@@ -10,9 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from types import ModuleType
 
-import torch
 import torch.distributed as dist
 from pydantic import TypeAdapter
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -24,6 +22,7 @@ from coterie.agents.ranks.guards import RankGuards
 from coterie.agents.ranks.link import AgentLink
 from coterie.agents.ranks.restore.follow import following_training
 from coterie.agents.runtime.preemption import protect_forked_children
+from coterie.agents.user_loop.main_module import become_script, run_main
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
@@ -119,14 +118,10 @@ def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
 
 
 def _execute(job: Job) -> None:
-    """Run the script in a module that stays `__main__` for its threads and exit handlers."""
     assert job.script is not None
-    path = job.script.locate(job.root)
-    sys.argv = [str(path), *job.script.args]
-    sys.path[:] = dict.fromkeys([str(path.parent), *sys.path, os.getcwd()])
-    module = sys.modules["__main__"] = ModuleType("__main__")
-    module.__file__ = str(path)
-    exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
+    sys.path.append(os.getcwd())  # as for scripts with shared batches
+    become_script(path := job.script.locate(job.root), job.script.args)
+    run_main(path)
 
 
 def _report_memory(link: AgentLink, device: str) -> None:
@@ -149,4 +144,4 @@ def _rest_after_steps(rest_ratio: float) -> None:
         time.sleep(rest_ratio * (time.process_time() - last_s) if last_s else 0.0)
         last_s = time.process_time()
 
-    register_optimizer_step_post_hook(torch.compiler.disable(rest))
+    register_optimizer_step_post_hook(rest)

@@ -140,3 +140,5 @@ def _forward(pipe: IO[bytes], stream: str, send: Callable[[ScriptOutput], None])
     with pipe, closing(OutputForwarder(send, stream)) as forwarder:
         while data := pipe.read(READ_BYTES):
             forwarder.write(data)
+            with suppress(OSError):  # The agent's own output is its log or its terminal.
+                os.write(1 if stream == "stdout" else 2, data)

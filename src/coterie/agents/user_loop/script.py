@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import runpy
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from pathlib import Path
-from traceback import walk_tb
 
 from coterie.agents.adapters.install import adapters_installed
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
 from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.agents.user_loop.main_module import as_main, run_main
 from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import CoterieError, quoted
@@ -105,32 +101,7 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
             repeatable(job.deterministic),
             adapters_installed(agent, path, context),
         ):
-            _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
-    except BaseException as end:
-        for frame, _ in walk_tb(end.__traceback__):
-            _keep_picklable(frame.f_globals)
-        if not isinstance(end, SystemExit) or end.code or not agent.has_begun():
+            run_main(path)
+    except SystemExit as end:
+        if end.code or not agent.has_begun():
             raise
-
-
-def _keep_picklable(script_globals: Mapping[str, object]) -> None:
-    """Copy the script's classes to `__main__`, so that `torch.save(model)` works after it ends."""
-    for name, value in [*script_globals.items()]:
-        if isinstance(value, type) and value.__module__ == "__main__":
-            setattr(sys.modules["__main__"], name, value)
-
-
-@contextmanager
-def as_main(path: Path, args: list[str]) -> Iterator[None]:
-    """Set `sys.argv` and `sys.path` for a script, and restore them afterwards."""
-    argv, folders = sys.argv, list(sys.path)
-    become_script(path, args)
-    try:
-        yield
-    finally:
-        sys.argv, sys.path[:] = argv, folders
-
-
-def become_script(path: Path, args: list[str]) -> None:
-    """Set `sys.argv` and `sys.path` as `python SCRIPT` does."""
-    sys.argv, sys.path[:] = [str(path), *args], dict.fromkeys([str(path.parent), *sys.path])

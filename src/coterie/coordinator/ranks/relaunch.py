@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from coterie.config.job import Job
 from coterie.coordinator.ranks.run_state import RanksRun
 from coterie.coordinator.separate.run_state import SeparateRun
+from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.run_state import Run
 from coterie.runs import events
 from coterie.transport.control.rank_messages import Relaunch
@@ -20,3 +23,29 @@ def relaunch_event(job: Job, request: Relaunch) -> events.ScriptMode:
     mode = "real ranks" if job.has_real_ranks else "shared batches"
     how = "the variables of torchrun" if job.has_ranks and not job.has_real_ranks else mode
     return events.ScriptMode(text=f"{request.reason} It starts again with {how}.", is_relaunch=True)
+
+
+class EarlyOutput:
+    """Keeps a script that starts again in another mode from showing its first lines twice."""
+
+    def __init__(self) -> None:
+        self._shown, self._expected = Counter[str](), Counter[str]()
+
+    def restart(self) -> None:
+        """Expect every line so far once more."""
+        self._expected = self._shown.copy()
+
+    def remove_repeats(self, outbox: Outbox) -> None:
+        """Remove the lines that an earlier start has shown."""
+        outbox.events[:] = [
+            (kind, fields)
+            for kind, fields in outbox.events
+            if kind != events.ScriptOutput.kind or self._is_new(fields["text"])
+        ]
+
+    def _is_new(self, line: str) -> bool:
+        if self._expected[line]:
+            self._expected[line] -= 1
+            return False
+        self._shown[line] += 1
+        return True

@@ -308,11 +308,12 @@ class ControlClient:
 
 def make_identity(name: str) -> str:
     """Return the identity by which this process is recognised when it reconnects."""
-    return f"{name}:{identity_environment()[IDENTITY_VARIABLE]}"
+    own_part = f"#{_PROCESS_TOKEN}" if _INHERITED_IDENTITY else ""
+    return f"{name}:{identity_environment()[IDENTITY_VARIABLE]}{own_part}"
 
 
 def identity_environment() -> dict[str, str]:
-    """Return the variable with which another process inherits this one's identity."""
+    """Return the variable with which another process is admitted like this one."""
     return {IDENTITY_VARIABLE: _INHERITED_IDENTITY or f"{os.getpid()}:{_PROCESS_TOKEN}"}
 
 
@@ -322,7 +323,7 @@ def name_of_agent(identity: bytes) -> str:
     >>> name_of_agent(make_identity("ann").encode()), name_of_agent(b"hub:7")
     ('ann', 'hub')
     """
-    return re.sub(r":\d+(:[0-9a-f]+)?$", "", identity.decode(errors="replace"))
+    return re.sub(r":\d+(:[0-9a-f#]+)?$", "", identity.decode(errors="replace"))
 
 
 def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> None:
@@ -388,7 +389,7 @@ class ControlServer:
                 response = encode_response(self._admission.expiry(key, time.monotonic()))
                 self._socket.send_multipart([identity, response])
                 continue
-            refusal = self._admission.refusal(identity, key, time.monotonic())
+            refusal = self._admission.refusal(identity.partition(b"#")[0], key, time.monotonic())
             if not refusal:
                 break
             self.refuse(identity, refusal)

@@ -1,0 +1,43 @@
+"""Runs a script as `__main__`, as `python SCRIPT` does."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from traceback import walk_tb
+
+
+def run_main(path: Path) -> None:
+    """Run a script in this thread."""
+    try:
+        _keep_picklable(runpy.run_path(str(path), run_name="__main__"))
+    except BaseException as end:
+        for frame, _ in walk_tb(end.__traceback__):
+            _keep_picklable(frame.f_globals)
+        raise
+
+
+def _keep_picklable(script_globals: Mapping[str, object]) -> None:
+    """Copy the script's classes to `__main__`, so that `torch.save(model)` works after it ends."""
+    for name, value in [*script_globals.items()]:
+        if issubclass(type(value), type) and value.__module__ == "__main__":
+            setattr(sys.modules["__main__"], name, value)
+
+
+@contextmanager
+def as_main(path: Path, args: list[str]) -> Iterator[None]:
+    """Set `sys.argv` and `sys.path` for a script, and restore them afterwards."""
+    argv, folders = sys.argv, list(sys.path)
+    become_script(path, args)
+    try:
+        yield
+    finally:
+        sys.argv, sys.path[:] = argv, folders
+
+
+def become_script(path: Path, args: list[str]) -> None:
+    """Set `sys.argv` and `sys.path` as `python SCRIPT` does."""
+    sys.argv, sys.path[:] = [str(path), *args], dict.fromkeys([str(path.parent), *sys.path])
