@@ -200,6 +200,18 @@ def awaited(tensor: Tensor) -> Tensor:
     return cast("Tensor", cast("Any", tensor).wait()) if is_pending else tensor
 
 
+def hide_from_compiler(*values: Any) -> None:
+    """Keep `torch.compile` out of the functions among these values, and out of all they call.
+
+    Unlike `torch.compiler.disable`, this does not import the compiler.
+    """
+    frames: Any = cast("Any", torch._C)._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for function in filter(inspect.isfunction, values):
+        frames.set_code_exec_strategy(function.__code__, skip)
+        vars(function).update(_torchdynamo_disable=True, _torchdynamo_disable_msg=None)
+
+
 class PrivateGroupMethods:
     """A mixin that forwards the private methods of `ProcessGroup` to public ones."""
 

@@ -12,7 +12,7 @@ from queue import SimpleQueue
 
 import torch
 from torch import Tensor
-from torch.utils.dlpack import from_dlpack, to_dlpack
+from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 from coterie.transport.data.peer_channel import SMALL_BYTES, PeerChannel
 from coterie.transport.data.peer_mesh import COLLECTIVE, DIRECT, Route

@@ -140,6 +140,18 @@ def functional_forms(rank):
     return [each + 0 for each in results], tensor.grad
 
 
+def compiled(rank):
+    @torch.compile(backend="eager")
+    def communicate(tensor):
+        dist.all_reduce(tensor := tensor + 1)
+        dist.all_reduce(tensor, async_op=True).wait()
+        dist.broadcast(tensor := tensor + rank, 1)
+        future = dist.all_reduce(tensor, async_op=True).get_future()
+        return future.then(lambda done: done.value()[0] + 1).wait()
+
+    return weights(train(torch.compile(DDP(net()), backend="eager"))), communicate(torch.ones(2))
+
+
 def ring(rank):
     send = dist.P2POp(dist.isend, torch.randn(9000) + rank, (rank + 1) % SIZE)
     receive = dist.P2POp(dist.irecv, torch.empty(9000), (rank - 1) % SIZE)
@@ -196,7 +208,18 @@ def run_rank(network):
     dist.init_process_group(timeout=timedelta(minutes=2))
     warnings.simplefilter("ignore")
     results = {}
-    for scenario in (ddp, hooks, join, sparse, zero, fsdp, objects, functional_forms, ring):
+    for scenario in (
+        ddp,
+        hooks,
+        join,
+        sparse,
+        zero,
+        fsdp,
+        objects,
+        functional_forms,
+        compiled,
+        ring,
+    ):
         torch.manual_seed(0)
         results[scenario.__name__] = scenario(network.rank)
     torch.save(results, Path(f"{'coterie' if network.encrypts else 'gloo'}-{network.rank}.pt"))

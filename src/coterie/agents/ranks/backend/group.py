@@ -20,7 +20,7 @@ from coterie.agents.ranks.backend.choice import COTERIE
 from coterie.agents.ranks.backend.reductions import Reduction, sum_sparse
 from coterie.agents.ranks.backend.session import Session
 from coterie.agents.ranks.backend.staging import Staging
-from coterie.machine.torch_internals import PrivateGroupMethods
+from coterie.machine.torch_internals import PrivateGroupMethods, hide_from_compiler
 
 BARRIER_TAG = -(1 << 40)  # outside the range of a script's tags
 
@@ -32,7 +32,7 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
     """Checks and stages the arguments of each operation, and starts it in a session."""
 
     def __init__(self, session: Session, store: Any) -> None:
-        dist.ProcessGroup.__init__(self, session.rank, session.size)  # type: ignore[call-arg, arg-type]
+        dist.ProcessGroup.__init__(self, session.rank, session.size)  # type: ignore[call-arg]
         self._session, self._collectives, self._store = session, session.collectives, store
         self._rank, self._size = session.rank, session.size
         self._name = ""
@@ -348,6 +348,9 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
         if rank == self._rank:
             raise RuntimeError("A rank cannot send to itself. Copy the tensor instead.")
         return self._checked(rank)
+
+
+hide_from_compiler(*vars(CoterieGroup).values(), *vars(PrivateGroupMethods).values())
 
 
 def _only(tensors: Tensors | Tensor) -> Tensor:

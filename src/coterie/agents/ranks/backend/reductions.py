@@ -61,7 +61,7 @@ def sum_sparse(collectives: Collectives, call: str, tensor: Tensor) -> None:
 
     def gather(rows: Tensor) -> Tensor:
         gathered = rows.new_empty((sum(counts), *rows.shape[1:]))
-        outputs = [part.view(-1) for part in gathered.split(counts)]
+        outputs = [part.view(-1) for part in gathered.split_with_sizes(counts)]
         collectives.all_gather(call, outputs, rows.contiguous().view(-1))
         return gathered
 

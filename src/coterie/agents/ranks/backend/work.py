@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from coterie.agents.ranks.backend.staging import Staging
-from coterie.machine.torch_internals import NativeFuture, PrivateWorkMethods
+from coterie.machine.torch_internals import NativeFuture, PrivateWorkMethods, hide_from_compiler
 
 _own_futures: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -107,6 +107,9 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
             self._sources.pop().set_result(None)
 
 
+hide_from_compiler(*vars(CoterieWork).values(), *vars(PrivateWorkMethods).values())
+
+
 def run_callbacks_in_order() -> None:
     """Make `then` wait for a collective, so that its callback runs in the caller's thread.
 
@@ -120,6 +123,7 @@ def run_callbacks_in_order() -> None:
                 future.wait()
             return attach(future, callback)
 
+        hide_from_compiler(method)
         return method
 
     for name in ("then", "add_done_callback"):
