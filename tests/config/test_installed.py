@@ -12,6 +12,7 @@ from coterie.config.installed import check_installed
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import check_named_code
 from coterie.errors import JobError
+from coterie.launch.choose_trainer import script_job
 
 CODE = "import os, no_such_package\nfrom neighbour import x\nfrom . import y\n"
 
@@ -61,3 +62,8 @@ def test_an_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 def test_code_that_extends_the_import_path_may_import_from_there(check, line, tmp_path):
     (tmp_path / "mine.py").write_text(f"import site, sys\n{line}\nfrom one_folder_up import data\n")
     check(job(tmp_path, optimizer="one_folder_up:optimizer", model="mine:data"))
+
+
+def test_a_script_is_not_refused_for_its_imports(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(CODE)
+    check_installed(script_job(tmp_path / "train.py", [], {"agents": 2}))

@@ -110,3 +110,15 @@ def test_a_miscounted_index_is_corrected_or_reported(start, own_agents, is_exact
     h.send("a", messages.IndexMiscounted(variable="step", affects_training=matters))
     assert h.run.is_model_lost == (outcome == "restart")
     assert "`step`" in (summary_notes(h.run)[0] if outcome == "note" else h.run.failure)
+
+
+@pytest.mark.parametrize(("steps", "mean"), [("0 2", "3.0"), ("0 3", "null")])
+def test_a_mean_loss_includes_a_lost_agent_but_not_its_repeated_step(start, steps, mean):
+    h = train(start())
+    parts = [("a", 0, 1, 1, 0.25), ("b", 0, 1, 5, 0.75), ("a", 1, 2, 2, 1), ("b", 1, 1, 9, 0.75)]
+    for name, step, version, loss, fraction in parts:
+        sizes = {"weight": fraction, "fraction": fraction}
+        h.send(name, messages.StepLoss(step=step, group_version=version, loss=loss, **sizes))
+    h.kill("b")
+    h.send("a", messages.SharedValue(key=f"{messages.StepLoss.MEAN_KEY} {steps}", value="null"))
+    assert h.messages_of(messages.SharedValue, to="a")[-1].value == mean

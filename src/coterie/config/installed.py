@@ -56,6 +56,9 @@ def check_installed(job: Job) -> None:
         require_package("sklearn", "a table task", "tables")
     for package, user in _needed_packages(job):
         require_package(package, user)
+    for package, file in _imported_packages(job):
+        if not _is_installed(package):
+            require_package(package, file, remedy=install_advice(package))
 
 
 def installed_trackers(given: object) -> list[str]:
@@ -66,22 +69,36 @@ def installed_trackers(given: object) -> list[str]:
     return names
 
 
-def require_package(package: str, user: str, extra: str = "") -> None:
+def require_package(package: str, user: str, extra: str = "", remedy: str = "") -> None:
     """Raise JobError if a package is not installed. `user` names what needs it.
 
     `extra` is the extra to recommend if several of them install the package.
     """
-    if package in sys.modules or importlib.util.find_spec(package) is not None:
+    if _is_installed(package):
         return
     name, usual_extra = EXTRAS.get(package, (package, ""))
-    extra = extra or usual_extra
-    wanted = f"'coterie[{extra}]'" if extra else name
-    remedy = f"Install it with: pip install {wanted}"
-    if not extra:  # never suggest installing a misspelled name
-        for known in (sys.stdlib_module_names, importlib.metadata.packages_distributions()):
-            if similar := difflib.get_close_matches(package, known, n=1, cutoff=0.75):
-                remedy = f"Did you mean {similar[0]}?"
+    wanted = f"'coterie[{extra or usual_extra}]'" if extra or usual_extra else name
+    remedy = remedy or f"Install it with: pip install {wanted}"
     raise JobError(f"The package {name} is not installed, but {user} needs it. {remedy}")
+
+
+def _is_installed(package: str) -> bool:
+    return package in sys.modules or importlib.util.find_spec(package) is not None
+
+
+def install_advice(module: str) -> str:
+    """Say how to get a module that a user imports. Anyone may own the package of that name."""
+    if module in EXTRAS:
+        return f"Install it with: pip install 'coterie[{EXTRAS[module][1]}]'"
+    advice = (
+        "If the module is yours, add the folder that contains it to PYTHONPATH. Otherwise, install "
+        f"the library that provides it for {sys.executable}."
+    )
+    for known in (importlib.metadata.packages_distributions(), sys.stdlib_module_names):
+        similar = difflib.get_close_matches(module, known, n=1, cutoff=0.75)
+        if similar and not module.startswith(f"{similar[0]}.") and similar != [module]:
+            return f"Did you mean {similar[0]}? {advice}"
+    return advice
 
 
 def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
@@ -95,7 +112,11 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
             yield "bitsandbytes", f"storing weights in {job.task.bits} bits"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
-    if changes_imports(job):
+
+
+def _imported_packages(job: Job) -> Iterator[tuple[str, str]]:
+    """Yield each package that the modules of a task import, together with the importing file."""
+    if job.script is not None or changes_imports(job):  # Only running a script shows its imports.
         return
     for file, text in read_sources(job).items():
         try:

@@ -18,6 +18,7 @@ from coterie.errors import JobError
 
 MAX_SHIPPED_BYTES = 4 << 20  # of all files together
 MAX_NAMED_FILES = 5  # in an error message
+_shipped_folders: set[Path] = set()  # that this process has written
 
 
 def changes_imports(job: Job) -> bool:
@@ -86,10 +87,23 @@ def write_sources(files: Mapping[str, str], folder: Path) -> None:
             "The run does not ship its code. Start it with `coterie up --ship`, or copy the code "
             "and remove --accept-code."
         )
+    _shipped_folders.add(folder.resolve())
     for name, text in files.items():
         path = _checked_path(name)
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(text, encoding="utf-8", newline="")
+
+
+def shipped_code_advice(job: Job) -> str:
+    """Say what to do if a shipped script lacks files, or return "" if it is a local copy."""
+    if job.script is None or Path(job.root).resolve() not in _shipped_folders:
+        return ""
+    return (
+        f"This machine has received only {job.script.path} and the Python files that it imports "
+        "from its own folder. If it needs other files, such as YAML configs or a package above "
+        "that folder, copy the project here. Then join from the project's root with --root set to "
+        "the script's folder, and without --accept-code."
+    )
 
 
 def remove_sources(files: Mapping[str, str], folder: Path) -> None:

@@ -6,6 +6,9 @@ final weights. `Stop(at_once=True)` ends a script immediately.
 
 from __future__ import annotations
 
+import json
+import re
+
 from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.rounds.frozen_weights import send_files
@@ -17,11 +20,13 @@ from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 
+_MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
 ScriptMessage = (
     messages.UserEpochStarted
     | messages.UserLoopEnded
     | messages.ScriptOutput
     | messages.EpochOrder
+    | messages.StepLoss
     | messages.IndexMiscounted
     | SharedValue
     | ScriptEndedEarly
@@ -41,6 +46,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _compare_order(run, name, message)
         case messages.IndexMiscounted():
             _handle_miscount(run, name, message)
+        case messages.StepLoss():
+            run.progress.step_losses.add(name, message)
         case SharedValue(collected_in=(version, num_epochs)):
             _collect_value(run, name, message, version, num_epochs)
         case SharedValue():
@@ -133,9 +140,12 @@ def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:
-    """Broadcast the value of the first connected member to the group."""
+    """Broadcast the value of the first connected member to the group, or send a mean loss."""
     values, members = run.progress.shared_values, run.membership.members
-    if message.key in values:
+    if steps := _MEAN_LOSS_KEY.fullmatch(message.key):
+        mean = run.progress.step_losses.mean(range(int(steps[1]), int(steps[2])))
+        run.outbox.send(name, message.model_copy(update={"value": json.dumps(mean)}))
+    elif message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
     elif name == next((m for m in run.membership.group.members if m in members), name):
         values[message.key] = message.value

@@ -24,6 +24,7 @@ from coterie.agents.user_loop.script import run_script
 from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
+from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
 from coterie.launch.choose_trainer import script_job
 from coterie.machine.cpu_quota import CpuGrant
@@ -746,3 +747,14 @@ def test_a_file_that_appears_while_an_idle_agent_saves_is_kept(tmp_path: Path) -
 
     ScriptFiles(lambda: ScriptStatus.BEHIND).write(path, save)
     assert [each.read_text() for each in tmp_path.iterdir()] == ["trained"]
+
+
+@pytest.mark.parametrize("is_shipped", [False, True])
+def test_a_missing_module_has_a_remedy_without_a_guessed_package(tmp_path, is_shipped) -> None:
+    if is_shipped:
+        write_sources({"train.py": ""}, tmp_path)
+    reason = run(tmp_path, "from my_project.settings import RATE", Orders())
+    assert "No module named 'my_project'" in reason
+    assert "PYTHONPATH" in reason
+    assert "pip install" not in reason
+    assert ("--root" in reason) == is_shipped

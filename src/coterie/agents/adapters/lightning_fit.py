@@ -55,6 +55,7 @@ class LightningFit:
         self.has_begun = self.is_repeating = self._is_starter = False
         self.part: Part | None = None  # of the current batch
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
+        self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
         self._parts: list[Part] = []
         self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
         self._filler_output: Any = None

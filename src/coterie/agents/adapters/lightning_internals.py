@@ -87,8 +87,8 @@ def combine_step_metrics(trainer: Any, num_samples: int, collect: Collect) -> No
             each._forward_cache = value.to(each._forward_cache)
 
 
-def combine_epoch_metrics(trainer: Any, collect: Collect) -> None:
-    """Add the other agents' totals to the training metrics that are logged with `on_epoch`."""
+def combine_epoch_metrics(trainer: Any, collect: Collect) -> bool:
+    """Add the other agents' totals to the metrics with `on_epoch`. Return whether any exist."""
     totals = {f"{key} {name}": (owner, name, fx) for key, owner, name, fx in _totals(trainer)}
     parts = collect({key: getattr(own, name).tolist() for key, (own, name, _) in totals.items()})
     for key, (owner, name, reduce) in totals.items():
@@ -97,6 +97,7 @@ def combine_epoch_metrics(trainer: Any, collect: Collect) -> None:
             owner._computed = None
     for each in _logged(trainer).values():
         each._computed = None
+    return bool(totals)
 
 
 def _totals(trainer: Any) -> Iterator[tuple[str, Any, str, Callable[[Tensor, int], Tensor]]]:

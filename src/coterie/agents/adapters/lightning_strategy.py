@@ -148,6 +148,8 @@ class FitHooks:
 
     def on_train_batch_end(self, trainer: Any, *_: object) -> None:
         fit = self.fit
+        if fit.is_current and fit.me.member is not None:
+            fit.epoch_groups.add(fit.me.member.membership.version)
         is_logged = trainer.loggers and trainer.global_step % (trainer.log_every_n_steps or 1) == 0
         may_be_last = trainer.is_last_batch or fit.may_stop_alone  # Lightning logs when it stops
         if fit.part is not None and not fit.steps.is_open and (is_logged or may_be_last):
@@ -155,7 +157,13 @@ class FitHooks:
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self.fit.part = None
-        combine_epoch_metrics(trainer, partial(self.fit.collect, "epoch metrics"))
+        has_metrics = combine_epoch_metrics(trainer, partial(self.fit.collect, "epoch metrics"))
+        if has_metrics and len(self.fit.epoch_groups) > 1:
+            self.fit.me.warn(
+                f"The agents changed during epoch {trainer.current_epoch}, so the training metrics "
+                "that are logged for that epoch lack the samples of any agent that left."
+            )
+        self.fit.epoch_groups.clear()
         self._find_first()
 
     def on_validation_batch_start(

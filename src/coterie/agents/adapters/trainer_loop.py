@@ -49,6 +49,10 @@ UNEVEN_STREAM_PROBLEM = (
     "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
     "single machine. Give the dataset a length, or lower max_steps."
 )
+PARTIAL_LOSS_WARNING = (
+    "The training loss that is logged at step {step:,} lacks some samples from before a failure "
+    "or a resume."
+)
 MAX_LOGGED_STEPS = 2000  # in one message; the steps of a longer interval are pooled
 
 
@@ -61,6 +65,7 @@ class LoggedLosses:
     num_steps: int = 0
     # The weighted loss and the weight of each step since the last log.
     own: dict[int, tuple[float, float]] = field(default_factory=dict)
+    own_fraction: float = 0.0  # the sum of this agent's fractions of these steps
 
     def add(self, step: int, loss: float, weight: float) -> None:
         """Add this agent's loss of a step."""
@@ -69,27 +74,34 @@ class LoggedLosses:
             own_sum, own_weight = self.own.get(at, (0.0, 0.0))
             self.own[at] = own_sum + loss * weight, own_weight + weight
 
-    def recent(self, steps: SharedSteps) -> float:
+    def recent(self, steps: SharedSteps, me: GroupAgent) -> float:
         """Return the mean loss since the last call. As in Trainer, all steps count equally."""
         sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
-        for entries in steps.collect("loss", [*self.own.items()]):
+        collected = steps.collect("loss", (self.own_fraction, [*self.own.items()]))
+        for _, entries in collected:
             for at, (own_sum, own_weight) in entries:
                 sums[at] += own_sum
                 weights[at] += own_weight
         mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
+        is_whole = math.isclose(sum(own[0] for own in collected), steps.number - self.logged_step)
+        if not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
+            if (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
+                me.warn(PARTIAL_LOSS_WARNING.format(step=steps.number))
+            else:
+                mean = recorded
         self.total += mean * (steps.number - self.logged_step)
         self.num_steps += steps.number - self.logged_step
-        self.logged_step, self.own = steps.number, {}
+        self.logged_step, self.own, self.own_fraction = steps.number, {}, 0.0
         return mean
 
-    def overall(self, steps: SharedSteps) -> float:
+    def overall(self, steps: SharedSteps, me: GroupAgent) -> float:
         """Return the mean loss of all steps."""
         if steps.number > self.logged_step:
-            self.recent(steps)
+            self.recent(steps, me)
         return self.total / max(1, self.num_steps)
 
     def state_dict(self) -> dict[str, Any]:
-        return {**vars(self), "own": {}}
+        return {**vars(self), "own": {}, "own_fraction": 0.0}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -155,7 +167,7 @@ class TrainerLoop(AcceleratedTraining):
     def step(self) -> None:
         trainer, steps = self.trainer, self.steps
         share = steps.share
-        while not self.submit():
+        while not self._record_and_submit():
             steps.begin_step()
             share, (samples, num_items) = steps.share, self._divide()
             for inputs in samples:
@@ -165,6 +177,14 @@ class TrainerLoop(AcceleratedTraining):
         if share is not None:
             weight = share.fraction if steps.gradient.weight is None else steps.gradient.weight
             self._losses.add(steps.number, float(steps.gradient.loss), weight)
+            self._losses.own_fraction += share.fraction
+
+    def _record_and_submit(self) -> bool:
+        gradient = self.steps.gradient
+        if (share := self.steps.share) is not None:
+            weight = share.fraction if gradient.weight is None else gradient.weight
+            self.me.record_loss(self.steps.number, float(gradient.loss), weight, share.fraction)
+        return self.submit()
 
     def _begin_epoch(self) -> None:
         if self.has_begun:
@@ -252,9 +272,9 @@ class TrainerLoop(AcceleratedTraining):
         """Log the loss of all agents in place of this agent's own."""
         if self.has_begun and "train_runtime" in logs:
             self.steps.catch_up()  # in case the run had no step left for this agent
-            logs["train_loss"] = self._losses.overall(self.steps)
+            logs["train_loss"] = self._losses.overall(self.steps, self.me)
         elif self.has_begun and {"loss", "learning_rate"} <= logs.keys():
-            logs["loss"] = self._losses.recent(self.steps)
+            logs["loss"] = self._losses.recent(self.steps, self.me)
         log(logs, *args, **options)
 
     def _save_checkpoint(self, save: Original, *args: Any, **options: Any) -> None:

@@ -57,6 +57,7 @@ from coterie.transport.control.messages import (
     Hello,
     Scores,
     ScriptOutput,
+    StepLoss,
     TrackersWanted,
     WireMessage,
 )
@@ -292,6 +293,20 @@ class GroupAgent(ScriptAgent):
         when = worker.membership.version, num_epochs
         request = effects.ShareValue(f"collect {key}", json.dumps(value), when)
         return list(json.loads(self._context.execute(request)))
+
+    def record_loss(self, step: int, loss: float, weight: float, fraction: float) -> None:
+        """Leave this agent's part of a step's loss with the coordinator."""
+        if self._worker is not None and not self.is_alone:
+            version = self._worker.membership.version
+            self._context.send(
+                StepLoss(
+                    step=step, group_version=version, loss=loss, weight=weight, fraction=fraction
+                )
+            )
+
+    def recorded_loss(self, start: int, stop: int) -> float | None:
+        """Return the mean loss of a range of steps, or None if a part of it was not recorded."""
+        return self.agree_on(f"{StepLoss.MEAN_KEY} {start} {stop}", None)
 
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:

@@ -10,6 +10,8 @@ from coterie.agents.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.agents.user_loop.main_module import as_main, run_main
 from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.config.hidden_secrets import hide_secrets
+from coterie.config.installed import install_advice
+from coterie.config.user_code import shipped_code_advice
 from coterie.errors import CoterieError, quoted
 from coterie.machine.torch_device import is_machine_error
 from coterie.tasks.sharing.loading import is_remote_agent
@@ -50,10 +52,15 @@ def run_script(context: ScriptContext) -> str:
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
-        remedy = MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
-        reason = f"the script raised {quoted(error)}{remedy}"
+        reason = f"the script raised {quoted(error)}{_remedy(error)}"
         return _report_failure(context, agent, reason, traceback_text)
     return ENDED_LINE
+
+
+def _remedy(error: Exception) -> str:
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f". {install_advice(error.name)}"
+    return MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
 
 
 def _is_missing_file(error: Exception) -> bool:
@@ -79,6 +86,8 @@ def _report_failure(
     context: ScriptContext, agent: GroupAgent, reason: str, traceback_text: str
 ) -> str:
     if not agent.has_begun():
+        if advice := shipped_code_advice(context.job):
+            reason = f"{reason.removesuffix('.')}. {advice}"
         context.send(JobRefused(reason=reason, traceback=traceback_text))
         if is_remote_agent():
             raise AgentRefused(reason)

@@ -11,6 +11,7 @@ from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.collected_values import CollectedValues
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
+from coterie.coordinator.state.step_losses import StepLosses
 from coterie.coordinator.state.uploads import Uploads
 from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint_writer import CheckpointData
@@ -55,6 +56,7 @@ class TrainingProgress:
         self.main_agent = ""  # which runs the script's main process
         self.earlier_main_agents: list[str] = []
         self.script_notes: list[str] = []  # warnings that the summary repeats
+        self.step_losses = StepLosses()
         self.output = ShownOutput()
         self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
         self.collected_values = CollectedValues()

@@ -307,6 +307,20 @@ class IndexMiscounted(WireMessage):
     affects_training: bool  # It counts the steps of the run, or the learning rate has followed it.
 
 
+class StepLoss(WireMessage):
+    """An agent's part of a step's loss, which the others may need after that agent has left."""
+
+    # A SharedValue whose key is this, a first step and an end step requests their mean loss.
+    MEAN_KEY: ClassVar[str] = "mean loss of steps"
+
+    kind: Literal["step-loss"] = "step-loss"
+    step: Count
+    group_version: int
+    loss: float
+    weight: float
+    fraction: NonNegative  # of the step's samples
+
+
 class DataWarning(WireMessage):
     """A problem with the agent's data that does not stop the run."""
 
@@ -535,7 +549,7 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | IndexMiscounted
+    | IndexMiscounted | StepLoss
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
     | FileOffer | CodeRaised | EpochOrder,
     _BY_KIND,
