@@ -168,7 +168,11 @@ def bind_gloo(address: str) -> None:
 
 def never_compiled(function: Method) -> Method:
     """Keep `torch.compile` from tracing a function, without importing the compiler."""
-    return _until_loaded(function, cast(Any, torch)._disable_dynamo(function))
+
+    def call(*args: Any) -> Any:  # torch sets an attribute, which a bound method would refuse.
+        return function(*args)
+
+    return _until_loaded(function, cast(Any, torch)._disable_dynamo(call))
 
 
 def default_store() -> Any:

@@ -225,4 +225,6 @@ def file_header(
 
 def bytes_of(values: Tensor) -> memoryview:
     """Return a tensor's bytes in row-major order, without a copy if it is contiguous on the CPU."""
-    return values.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+    # A single value counts as contiguous with any stride, which `view` would refuse.
+    flat = values.detach().cpu().contiguous().as_strided((values.numel(),), (1,))
+    return flat.view(torch.uint8).numpy().data

@@ -43,6 +43,7 @@ class SnapshotSettings:
     folder: Path  # in which rank 0 creates a subfolder for each snapshot
     every_s: float | None = None  # None chooses the interval from the cost of a snapshot
     until: Mapping[str, float] = field(default_factory=dict)  # `steps` and `epochs`
+    may_skip: bool = True  # False repeats the finished steps, after `SkippingFailed`
     is_restoring: bool = False
     restore_folder: Path | None = None  # set on rank 0 only
 

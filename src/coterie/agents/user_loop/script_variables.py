@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import dis
 import functools
+import os
 import sys
 import sysconfig
 from argparse import Namespace
@@ -23,7 +24,8 @@ from torch import Tensor, nn
 
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
-_LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
+_PACKAGE_FOLDER = Path(__file__).parents[2]
+_LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), _PACKAGE_FOLDER)
 
 Key = tuple[str, ...]  # the function or module, the variable, and any entries within it
 
@@ -100,7 +102,8 @@ _NAMESPACES = (SimpleNamespace, Namespace)
 
 def is_own_frame(frame: FrameType) -> bool:
     """Return whether a frame runs the user's code rather than that of an installed package."""
-    return frame.f_globals.get("__name__") == "__main__" or _is_own_file(frame.f_code.co_filename)
+    file, is_main = frame.f_code.co_filename, frame.f_globals.get("__name__") == "__main__"
+    return _is_own_file(file) or (is_main and not file.startswith(f"{_PACKAGE_FOLDER}{os.sep}"))
 
 
 @functools.cache
@@ -138,7 +141,8 @@ def for_loops(code: CodeType) -> dict[range, list[str]]:
             names += given[: each.opname.count("STORE_")]  # instructions may be fused
             is_target = "LOAD_" not in each.opname
         elif not each.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
-            if is_target := each.opname == "FOR_ITER":
+            is_target = each.opname == "FOR_ITER"
+            if is_target:
                 names = loops[range(each.offset, each.argval)] = []
     return loops
 

@@ -1,0 +1,236 @@
+"""A followed script gives the results of a plain run bit for bit, also after a restart."""
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.support.followed_ranks import Attempt, assert_same_files
+
+pytestmark = pytest.mark.processes
+long = pytest.mark.long
+both_ways = pytest.mark.parametrize("skips", [False, True], ids=["repeated", "skipped"])
+
+START = """
+import itertools, os, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+dist.init_process_group("gloo", os.environ["TEST_STORE"])
+rank = dist.get_rank()
+torch.manual_seed(0)
+data, net = torch.randn(48, 3), torch.nn.Linear(3, 1)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+loader = DataLoader(data, 4, sampler=DistributedSampler(data))
+def train(batch, weight=1):
+    optimizer.zero_grad()
+    (model(batch).square().mean() * (1 + weight / 20)).backward()
+    optimizer.step()
+"""
+END = """
+torch.save(net.state_dict(), f"result-{rank}.pt")
+dist.barrier()
+"""
+LOOPS = {
+    "while": """
+epoch = step = 0
+while step < 22:
+    loader.sampler.set_epoch(epoch := epoch + 1)
+    for batch in loader:
+        train(batch, step := step + 1)
+""",
+    "endless-generator": """
+def endless():
+    for epoch in itertools.count():
+        loader.sampler.set_epoch(epoch)
+        yield from loader
+for step, batch in zip(range(22), endless()):
+    train(batch, step)
+""",
+    "next": """
+for step in range(22):
+    batches = batches if step % 6 else iter(loader)
+    train(next(batches), step)
+""",
+    "cycle": """
+for step, batch in zip(range(22), itertools.cycle(loader)):
+    train(batch, step)
+""",
+    "two-loaders": """
+for epoch in range(4):
+    for one, other in zip(loader, DataLoader(data, 4, shuffle=True)):
+        train(one + other)
+""",
+    "break-and-peek": """
+if rank == 0:
+    next(iter(loader))
+for epoch in range(4):
+    for index, batch in enumerate(DataLoader(data + rank, 4, shuffle=True), 1):
+        train(batch, index)
+        if index == 6:
+            break
+""",
+    "probe-on-rank-0": """
+probe = torch.nn.Linear(3, 1)
+probe_optimizer = torch.optim.SGD(probe.parameters(), lr=0.1)
+for epoch in range(4):
+    for batch in loader:
+        train(batch)
+    for batch in loader if rank == 0 else ():
+        probe(batch).sum().backward()
+        probe_optimizer.step()
+    dist.barrier()
+torch.save(probe.state_dict(), f"probe-{rank}.pt")
+""",
+    "compiled": """
+model = torch.compile(model, backend="aot_eager")
+train = torch.compile(train, backend="aot_eager")
+for epoch in range(4):
+    for batch in loader:
+        train(batch)
+""",
+}
+
+
+def write_script(folder, loop):
+    (folder / "script.py").write_text(START + loop + END)
+    return folder / "script.py"
+
+
+def printed(*attempts):
+    return [line for each in attempts for line in each.output.splitlines() if line[:5] == "epoch"]
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    return Attempt(tmp_path_factory.mktemp("plain") / "cwd", is_followed=False).succeed()
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory):
+    return Attempt(tmp_path_factory.mktemp("stopped") / "cwd", until={"steps": 17}).succeed()
+
+
+def test_saving_in_every_step_changes_nothing(tmp_path, plain):
+    run = Attempt(tmp_path / "run", every_s=0).succeed()
+    assert_same_files(run.cwd, plain.cwd)
+    last = run.reports("progress")[-1]
+    assert (last["num_steps"], last["num_epochs"], last["global_batch_size"]) == (22, 5, 16)
+    assert not last["why_not_restorable"]
+    assert not run.reports("warning")
+    weights = torch.load(plain.cwd / "result-0.pt")[0]
+    torch.testing.assert_close(load_file(run.newest / "model.safetensors"), dict(weights))
+
+
+@both_ways
+def test_a_stopped_run_continues_within_an_epoch(tmp_path, plain, stopped, skips):
+    assert stopped.reports("stop") == ["steps 17 reached 17"]
+    run = stopped.resumed(tmp_path / "run", skips=skips).succeed()
+    assert not run.reports("warning")
+    assert_same_files(run.cwd, plain.cwd)
+    assert printed(stopped, run) == printed(plain)
+    assert run.reports("progress")[-1]["num_steps"] == 22
+
+
+def test_a_run_is_restored_several_times(tmp_path, plain):
+    first = Attempt(tmp_path / "first", stops=True).succeed()
+    assert first.reports("stop") == ["interrupted"]
+    second = first.resumed(tmp_path / "second", until={"epochs": 3}).succeed()
+    assert len(printed(second)) == 3
+    third = second.resumed(tmp_path / "third", skips=True, every_s=0).run(kills=["1:4.6"])
+    assert_same_files(third.resumed(tmp_path / "last", skips=True).succeed().cwd, plain.cwd)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"sgd_from": 2},
+        pytest.param({"epochs": 30}, marks=long),
+        pytest.param({"by_hand": True}, marks=long),
+        pytest.param({"loader": {"num_workers": 2}}, marks=long),
+        pytest.param({"loader": {"num_workers": 2, "persistent_workers": True}}, marks=long),
+    ],
+    ids=["new-optimizer", "early-stopping", "by-hand", "workers", "persistent-workers"],
+)
+def test_variants_survive_a_kill(tmp_path, options):
+    plain = Attempt(tmp_path / "plain", is_followed=False).succeed(**options)
+    killed = Attempt(tmp_path / "killed", every_s=0).run(kills=["0:3.7"], **options)
+    run = killed.resumed(tmp_path / "run", skips=True).succeed(**options)
+    assert_same_files(run.cwd, plain.cwd)
+    assert bool(run.reports("warning")) == ("by_hand" in options)
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[long] * (at > 2)) for at, name in enumerate(LOOPS)]
+)
+def test_other_loops_are_restored(tmp_path, name):
+    script = write_script(tmp_path, LOOPS[name])
+    plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
+    first = Attempt(tmp_path / "first", script, until={"steps": 16}, every_s=0, patience_s=2).run()
+    assert first.reports("stop") == ["steps 16 reached 16"], first.output[-1500:]
+    run = first.resumed(tmp_path / "run", skips=True, patience_s=2).succeed()
+    assert_same_files(run.cwd, plain.cwd)
+    assert all("repeats 16 steps" in text for text in run.reports("warning"))
+
+
+def test_a_finished_run_continues_with_more_epochs(tmp_path, plain):
+    first = Attempt(tmp_path / "first").succeed(epochs=3)
+    run = first.resumed(tmp_path / "run").succeed()
+    assert not run.reports("warning")
+    assert_same_files(run.cwd, plain.cwd)
+    again = run.resumed(tmp_path / "again", skips=True).succeed()
+    assert "already finished" in again.reports("warning")[0]
+    assert_same_files(again.cwd, plain.cwd)
+
+
+def test_a_finished_run_continues_from_its_weights_if_a_setting_has_changed(tmp_path):
+    script = write_script(tmp_path, "for batch in loader: train(batch)")
+    first = Attempt(tmp_path / "first", script).succeed()
+    write_script(tmp_path, "for weight in '1', '9':\n for b in loader: train(b, int(weight))")
+    plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
+    script.write_text(script.read_text().replace("'1'", "'9'"))
+    run = first.resumed(tmp_path / "run").succeed()
+    assert "did not give its weights" in run.reports("warning")[0]
+    assert_same_files(run.cwd, plain.cwd)
+
+
+def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, stopped):
+    run = stopped.resumed(tmp_path / "run", skips=True).succeed(own_checkpoint=True)
+    assert [line[:7] for line in printed(run)] == ["epoch 3", "epoch 4"]
+    assert "its own checkpoint" in run.reports("warning")[0]
+    assert not run.reports("snapshot")[-1]["is_restorable"]
+
+
+def test_state_that_cannot_be_stored_is_named(tmp_path):
+    first = Attempt(tmp_path / "first", until={"steps": 8}).succeed(hidden=True)
+    run = first.resumed(tmp_path / "run", skips=True).succeed(hidden=True)
+    assert "could not restore `hidden`." in run.reports("warning")[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "skips", "text"),
+    [
+        ({"epochs": 2}, False, "it ended earlier"),
+        ({"loader": {"batch_size": 6}}, False, "other batches"),
+        ({"checks_count": True}, True, "SkippingFailed"),
+    ],
+)
+def test_a_script_that_misses_the_saved_position_fails(tmp_path, stopped, options, skips, text):
+    run = stopped.resumed(tmp_path / "run", skips=skips).run(**options)
+    assert all(run.codes)
+    assert text in run.reports("error")[0]
+    for name in ("last.pt", "log.txt", "table-0.txt"):
+        assert (run.cwd / name).read_bytes() == (stopped.cwd / name).read_bytes()
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for batch in data: train(batch)",
+        "with model.join():\n for batch in DataLoader(data[: 9 - 7 * rank]): train(batch)",
+    ],
+    ids=["no-loader", "uneven"],
+)
+def test_other_scripts_are_reported_and_stopped(tmp_path, loop):
+    run = Attempt(tmp_path / "run", write_script(tmp_path, loop), until={"steps": 5}).run()
+    assert (run.codes[0], run.reports("stop")) == (0, ["steps 5 reached 5"])
+    assert all(each["why_not_restorable"] for each in run.reports("progress"))
+    assert [(e["step"], e["is_restorable"]) for e in run.reports("snapshot")] == [(5, False)]

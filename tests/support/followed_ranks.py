@@ -1,0 +1,129 @@
+"""Runs a script on two Gloo ranks within `following_training`, without agents or a coordinator."""
+
+import contextlib
+import gc
+import json
+import multiprocessing
+import os
+import runpy
+import shutil
+import sys
+import tempfile
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import torch
+
+from coterie.agents.ranks.contract import SnapshotSettings
+from coterie.agents.ranks.restore import catch_up, saving
+from coterie.agents.ranks.restore.follow import following_training
+from coterie.errors import CheckpointError
+from tests.support.unchanged_runs import PATIENCE_S, PRELOADED, SCRIPTS
+
+FORKS = multiprocessing.get_context("forkserver")
+
+
+class RecordingLink:
+    def __init__(self, folder, stops):
+        self.folder, self.is_stop_requested = folder, stops
+        self._reports = os.open(folder / "reports", os.O_WRONLY | os.O_APPEND)
+
+    def record(self, kind, value):
+        os.write(self._reports, f"{json.dumps([kind, value])}\n".encode())
+
+    def take_save_request(self):
+        return False
+
+    def report_progress(self, progress):
+        self.record("progress", asdict(progress))
+
+    def report_snapshot(self, folder, num_steps, meta):
+        shutil.rmtree(self.folder / f"step-{num_steps}", ignore_errors=True)
+        folder.rename(self.folder / f"step-{num_steps}")
+        self.record("snapshot", {"step": num_steps, **meta})
+
+    def report_stop(self, reason):
+        self.record("stop", reason)
+
+    def warn(self, text):
+        self.record("warning", text)
+
+
+@dataclass
+class Attempt:
+    """One start of the ranks. `cwd` gets the script's files, and `folder` everything else."""
+
+    cwd: Path
+    script: Path = SCRIPTS / "with_state.py"
+    restore: Path | None = None
+    skips: bool = False
+    stops: bool = False
+    until: dict | None = None
+    every_s: float = 1e9
+    patience_s: float = PATIENCE_S
+    is_followed: bool = True
+
+    def run(self, **options):
+        self.cwd.mkdir(exist_ok=True)
+        self.folder = Path(tempfile.mkdtemp(dir=self.cwd.parent))
+        (self.folder / "reports").touch()
+        FORKS.set_forkserver_preload([*PRELOADED, __name__])
+        ranks = [FORKS.Process(target=self._run_rank, args=(rank, options)) for rank in (0, 1)]
+        for process in ranks:
+            process.start()
+        for process in ranks:
+            process.join(PATIENCE_S)
+            process.kill()
+        self.codes = [process.exitcode for process in ranks]
+        self.output = (self.folder / "output").read_text()
+        return self
+
+    def succeed(self, **options):
+        assert self.run(**options).codes == [0, 0], self.output[-1500:]
+        return self
+
+    def reports(self, kind):
+        lines = (self.folder / "reports").read_text().splitlines()
+        return [value for name, value in map(json.loads, lines) if name == kind]
+
+    @property
+    def newest(self):
+        return self.folder / f"step-{self.reports('snapshot')[-1]['step']}"
+
+    def resumed(self, cwd, **settings):
+        """Return an attempt that continues this one in a copy of its files."""
+        shutil.copytree(self.cwd, cwd)
+        return Attempt(cwd, self.script, self.newest, **settings)
+
+    def _run_rank(self, rank, options):
+        gc.freeze()  # A collection would copy all the pages of the parent.
+        with (self.folder / "output").open("a") as file:
+            os.dup2(file.fileno(), 1)
+            os.dup2(file.fileno(), 2)
+        store = f"file://{self.folder}/store?rank={rank}&world_size=2"
+        os.environ.update(RANK=str(rank), WORLD_SIZE="2", TEST_STORE=store)
+        os.chdir(self.cwd)
+        torch.set_num_threads(1)
+        multiprocessing.set_start_method("fork", force=True)
+        sys.argv, sys.path[:0] = [str(self.script), json.dumps(options)], [str(SCRIPTS)]
+        catch_up.MAX_REPEATED_S, saving.PATIENCE_S = 0 if self.skips else 1e9, self.patience_s
+        link = RecordingLink(self.folder, self.stops and not rank)
+        origin = {"is_restoring": bool(self.restore), "restore_folder": [self.restore, None][rank]}
+        settings = SnapshotSettings(self.folder, self.every_s, self.until or {}, **origin)
+        following = following_training(link, settings)
+        try:
+            with following if self.is_followed else contextlib.nullcontext():
+                runpy.run_path(str(self.script), run_name="__main__")
+        except CheckpointError as error:
+            link.record("error", repr(error))
+            raise
+
+
+def assert_same_files(folder, expected):
+    """Assert that a script has written the same tensors and texts in two folders."""
+    for pattern in ("*.pt", "*.txt"):
+        assert {p.name for p in folder.glob(pattern)} == {p.name for p in expected.glob(pattern)}
+    for path in expected.glob("*.txt"):
+        assert (folder / path.name).read_text() == path.read_text()
+    for path in expected.glob("*.pt"):
+        torch.testing.assert_close(torch.load(folder / path.name), torch.load(path), rtol=0, atol=0)
