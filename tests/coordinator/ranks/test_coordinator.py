@@ -235,3 +235,14 @@ def test_a_new_coordinator_keeps_the_running_ranks():
     cluster = Cluster(past=Cluster().events)
     cluster.wait(100)
     assert [(order.attempt, order.slots) for order in cluster.orders.values()] == [(1, ())] * 2
+
+
+def test_ranks_that_cannot_skip_their_finished_steps_repeat_them():
+    cluster = Cluster()
+    cluster.save(5)
+    assert cluster.orders[HOME].may_skip
+    cluster.report(HOME, exits={0: CUT_OFF})
+    cluster.report("pc", exits={1: RankExit(code=1, error="It ended early.", fault="skipping")})
+    cluster.wait(4)
+    assert (cluster.orders[HOME].attempt, cluster.orders[HOME].may_skip) == (2, False)
+    assert cluster.orders[HOME].restore_files

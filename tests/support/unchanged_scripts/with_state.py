@@ -1,6 +1,7 @@
 """A script for torchrun with many kinds of state, all of which affect its results."""
 
 import copy
+import importlib
 import itertools
 import json
 import os
@@ -17,6 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 options = json.loads(sys.argv[1])
+if options.get("skips"):  # as after a long training
+    importlib.import_module("coterie.agents.ranks.restore.catch_up").MAX_REPEATED_S = 0
 
 
 class Augmented(TensorDataset):
@@ -43,6 +46,8 @@ def may_fail(point):
     marker = Path(f"killed {point}")
     if point in options.get("kills", []) and not marker.exists():
         marker.touch()
+        if options.get("kills_agent"):
+            os.kill(os.getppid(), signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -88,6 +88,7 @@ class RankHosting:
             folder,
             every_s=None if job.checkpoint_every_s == "auto" else job.checkpoint_every_s,
             until={key: job.until[key] for key in ("steps", "epochs") if key in job.until},
+            may_skip=order.may_skip,
             is_restoring=bool(order.restore_files),
             restore_folder=folder / "restore" if order.restore_files and not slot.rank else None,
         )

@@ -20,6 +20,7 @@ from coterie.agents.ranks.backend.install import install_backend
 from coterie.agents.ranks.contract import RankSetup, RunAccess
 from coterie.agents.ranks.guards import RankGuards
 from coterie.agents.ranks.link import AgentLink
+from coterie.agents.ranks.restore.catch_up import SkippingFailed
 from coterie.agents.ranks.restore.follow import following_training
 from coterie.agents.runtime.preemption import protect_forked_children
 from coterie.agents.user_loop.main_module import become_script, run_main
@@ -74,6 +75,9 @@ def fault_of(error: Exception) -> Fault:
     >>> [fault_of(each) for each in (FileNotFoundError(), OSError(), dist.DistNetworkError())]
     ['script', 'machine', 'network']
     """
+    if isinstance(error, SkippingFailed):
+        fault = fault_of(error.__cause__) if isinstance(error.__cause__, Exception) else "script"
+        return "skipping" if fault == "script" else fault
     if isinstance(error, dist.DistError) or any(word in str(error) for word in NETWORK_WORDS):
         return "network"
     return "memory" if is_out_of_memory(error) else ("script", "machine")[is_machine_error(error)]

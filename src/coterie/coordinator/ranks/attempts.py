@@ -99,6 +99,7 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
         is_one_machine=len({host.machine for host in hosts}) == 1,
         device_types=tuple(sorted(set(map(run.device_type, slots)))),
         shares_gpus=len(set(devices)) < len(devices),
+        may_skip=run.may_skip,
         restore_files=tuple(run.snapshot.files) if run.snapshot else (),
     )
     return {name: order.model_copy(update={"slots": tuple(own)}) for name, own in slots.items()}

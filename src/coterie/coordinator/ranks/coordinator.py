@@ -248,7 +248,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             repeats = f"The ranks have failed {self._num_fruitless} times without getting further."
             run.fail(f"{failure.cause} {repeats} {failure.remedy}".strip())
         else:
-            run.num_failures += 1
+            run.num_failures += not failure.is_from_skipping
+            run.may_skip &= not failure.is_from_skipping
             self._abandon(failure.cause)
             if failure.full_agent:
                 run.max_ranks[failure.full_agent] = len(attempt.ranks[failure.full_agent]) - 1

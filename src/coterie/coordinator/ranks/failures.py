@@ -30,6 +30,7 @@ class Failure:
     cause: str
     may_retry: bool = True
     remedy: str = ""
+    is_from_skipping: bool = False  # the finished steps of a checkpoint
     full_agent: str = ""  # has run out of memory
     unfit_agent: str = ""  # cannot run the script, although other agents can
 
@@ -51,6 +52,8 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
     if end.fault == "memory":
         can_move = len(run.statuses) > 1 and attempt.ranks[agent] != [0]
         return Failure(cause, can_move, MEMORY_REMEDY, full_agent=agent)
+    if end.fault == "skipping":
+        return Failure(cause, is_from_skipping=True)
     if end.fault == "machine":
         return Failure(cause)
     if not run.is_remote(agent) or agent in run.proven:

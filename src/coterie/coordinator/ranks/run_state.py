@@ -59,6 +59,7 @@ class RanksRun(BaseRun):
         self.max_ranks: dict[str, int] = {}  # of agents that have run out of memory
         self.proven: set[str] = set()  # the agents on which the script has trained
         self.has_begun = False
+        self.may_skip = True  # until a restarted script has failed to skip its finished steps
         self.is_resumed = resume is not None
         self.end_reason = ""
         self.notes: list[str] = []  # for the summary

@@ -20,7 +20,7 @@ from coterie.transport.control.message_base import (
     WireMessage,
 )
 
-Fault = Literal["script", "memory", "machine", "network"]
+Fault = Literal["script", "memory", "machine", "network", "skipping"]
 
 
 class Relaunch(WireMessage):
@@ -101,5 +101,6 @@ class RankOrder(WireMessage):
     device_types: tuple[str, ...] = ("cpu",)
     shares_gpus: bool = False
     restore_files: tuple[FilePath, ...] = ()  # which the agent of rank 0 has been sent
+    may_skip: bool = True  # the finished steps of the checkpoint, instead of repeating them
     num_save_requests: Count = 0
     should_stop: bool = False
