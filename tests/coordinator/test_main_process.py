@@ -85,6 +85,15 @@ def test_a_main_process_that_is_lost_after_training_is_reported(start):
     assert "may be missing" in summary_notes(h.run)[-1]
 
 
+def test_a_takeover_after_the_last_step_says_that_files_may_be_missing(start):
+    h = start()
+    h.num_script_epochs = 1
+    train(h).evaluating.add("a")
+    h.run_until(lambda: h.run.progress.script_end_reason)
+    h.kill("a")
+    assert "may be missing" in summary_notes(h.run_to_end().run)[-1]
+
+
 def test_the_first_script_that_fails_completes_the_output(start):
     h = start()
     h.send_hello("a")

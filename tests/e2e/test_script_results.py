@@ -8,7 +8,7 @@ pytestmark = pytest.mark.processes
 
 AGENTS = ("--agents", 2, "--exact", "--set", "agents.use_all=true", "--json")
 SETUP = """
-import atexit, ctypes, logging, os, sys, torch, coterie
+import atexit, ctypes, io, logging, os, sys, torch, coterie
 torch.manual_seed(0)
 me, model = coterie.join(), torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -28,6 +28,7 @@ logging.warning("<logging>")
 os.system("echo '<child>'")
 ctypes.PyDLL(None).puts(b"x" * 300_000 + b"<C code>")
 print("<unfinished>", end="")
+sys.stdout = io.TextIOWrapper(sys.stdout.buffer)
 """
 COUNTS = """
 model, optimizer, loader = me.prepare(model, optimizer, loader)

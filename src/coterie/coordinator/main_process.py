@@ -35,6 +35,7 @@ def follow_group(run: Run) -> None:
         text = f"The script's main process moves from {progress.main_agent} to {name}."
         if run.own_agents is None or run.is_remote(name) or run.is_remote(progress.main_agent):
             text += f" From now on, it writes its files {_place(run, name)}."
+        progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
         progress.earlier_main_agents.append(progress.main_agent)
         run.outbox.log(events.MainProcess(member=name, previous=progress.main_agent, text=text))
     progress.main_agent = name
@@ -69,10 +70,10 @@ def summary_notes(run: Run) -> list[str]:
         last, *others = dict.fromkeys(_place(run, each) for each in (name, *earlier))
         before = f" Earlier files are {', and '.join(others)}." if others else ""
         notes.append(f"The script's main process wrote its last files {last}.{before}")
-    if _is_lost(run):
+    if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
         notes.append(
-            f"{name} was lost before its script ended, so the files that the main process writes "
-            "after training may be missing. Run the command again with --resume to write them."
+            "The main process was lost or replaced after the last step, so the files that it "
+            "writes after training may be missing. Run again with --resume to write them."
         )
     return notes
 

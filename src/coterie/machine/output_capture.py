@@ -17,6 +17,7 @@ from coterie.machine.output_relay import CHUNK_BYTES, write_all
 
 NATIVE = "native"  # the stream of C code and child processes
 Receive = Callable[[str, bytes], None]
+_replacements: list[object] = []  # Freeing a wrapper of `sys.stdout.buffer` would close that.
 
 
 @contextmanager
@@ -28,12 +29,21 @@ def capture_output(receive: Receive) -> Iterator[None]:
     """
     streams = {"stdout": sys.stdout, "stderr": sys.stderr}
     with ExitStack() as stack:
+        stack.callback(_restore, streams)
         pipe = None
         if os.name == "posix" and [*map(_descriptor, streams.values())] == [1, 2]:
             pipe = stack.enter_context(closing(_NativeOutput(receive)))
         for name, stream in streams.items():
             stack.enter_context(closing(_WriteHook(name, stream, receive, pipe)))
         yield
+
+
+def _restore(streams: dict[str, Any]) -> None:
+    """Put back the streams that the program has replaced, unless it has detached them."""
+    for name, stream in streams.items():
+        if getattr(sys, name) is not stream and getattr(stream, "buffer", True) is not None:
+            _replacements.append(getattr(sys, name))
+            setattr(sys, name, stream)
 
 
 class _WriteHook:

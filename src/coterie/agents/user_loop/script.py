@@ -13,6 +13,7 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
 from coterie.errors import CoterieError, quoted
+from coterie.machine.output_relay import write_all
 from coterie.machine.torch_device import is_machine_error
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
@@ -36,7 +37,7 @@ def run_script(context: ScriptContext) -> str:
     try:
         with prints.forwarded(), agent.running():
             _execute_script(context, agent)
-        print(RETURNED_LINE, flush=True)
+        write_all(1, f"{RETURNED_LINE}\n".encode())  # The script may have closed `sys.stdout`.
         agent.end()
     except AgentFailed:
         raise
