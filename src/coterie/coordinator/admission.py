@@ -146,6 +146,9 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
     num_parameters = run.layout.size
     run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))
     run.outbox.log(events.ModelSignature(**ready.signature.model_dump()))
+    if run.job.script is not None:  # The adapter of a framework states the batch size itself.
+        size = "" if ready.counts_steps else f" The global batch size is {run.job.batch:,}."
+        run.outbox.log(events.ScriptMode(text=f"The script runs with shared batches.{size}"))
 
 
 def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
