@@ -120,6 +120,20 @@ def test_a_script_that_lacks_its_data_is_told_the_remedy(hosts, line, remedy):
     assert remedy in agent.output
 
 
+def test_real_ranks_on_received_samples_equal_those_on_local_data(hosts):
+    ddp = """model = torch.nn.parallel.DistributedDataParallel(model)
+loader = DataLoader(train, 16, sampler=torch.utils.data.DistributedSampler(train))"""
+    lines = SCRIPT.replace("me = coterie.join()", "torch.distributed.init_process_group()")
+    text = "\n".join(ddp if "me.prepare" in line else line for line in lines.splitlines())
+    for host in hosts:
+        (host.folder / "train.py").write_text(text)
+    options = ("--set", "agents.use_all=true", "--key-minutes", 5)
+    assert "pi runs rank 1" in finish(hosts, *options, "--share-data", "train.py")
+    shutil.copy(hosts[0].folder / "x.npy", hosts[1].folder)
+    finish(hosts, *options, "train.py")
+    assert_equal_runs(hosts[0])
+
+
 def test_separate_tasks_receive_their_samples(hosts):
     write_job(hosts[0], {"kind": "separate", "tasks": {"a": TASK, "b": TASK}})
     assert "the train set of b" in finish(hosts, "--agents", 0, "--share-data", "job.yaml")

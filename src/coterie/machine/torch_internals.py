@@ -10,6 +10,7 @@ import copy
 import functools
 import inspect
 import sys
+from collections import deque
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -152,6 +153,11 @@ def wrap_group_creation(wrap: Callable[[Method], Method]) -> None:
     c10d._new_process_group_helper = wrap(c10d._new_process_group_helper)
 
 
+# If DDP holds the last reference to a Gloo group, it joins the group's threads with the GIL held.
+# That deadlocks while one of them still needs the GIL to free the tensors of the last collective.
+_recent_gloo_groups: deque[object] = deque(maxlen=32)
+
+
 def bind_gloo(address: str) -> None:
     """Make new Gloo groups listen on one address. GLOO_SOCKET_IFNAME only selects an interface."""
     c10d: Any = torch.distributed.distributed_c10d
@@ -162,6 +168,7 @@ def bind_gloo(address: str) -> None:
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
             super().__init__(store, rank, size, options)
+            _recent_gloo_groups.append(self)
 
     c10d.ProcessGroupGloo = BoundGloo
 

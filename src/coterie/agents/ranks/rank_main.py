@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -27,6 +28,7 @@ from coterie.agents.user_loop.main_module import become_script, run_main
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
+from coterie.machine.open_files import flush_open_files
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.torch_device import (
     active_accelerator,
@@ -55,6 +57,7 @@ def main() -> None:
     setup = TypeAdapter(RankSetup).validate_json(line)
     die_with_parent(setup.agent_pid)
     link = AgentLink(requests, setup.reports)
+    atexit.register(_report_end, link, os.getpid())  # It runs after the script's own handlers.
     try:
         with _as_rank(job := parse_job(setup.job), setup, link):
             _execute(job)
@@ -67,6 +70,12 @@ def main() -> None:
         if not isinstance(error, CoterieError) and fault_of(error) != "network":
             print(describe_error(error), file=sys.stderr)
         sys.exit(EXIT_FAILED)
+
+
+def _report_end(link: AgentLink, pid: int) -> None:
+    if os.getpid() == pid:
+        flush_open_files()
+        link.report("ended")
 
 
 def fault_of(error: Exception) -> Fault:

@@ -59,6 +59,7 @@ class RankProcess:
         self.rank = setup.network.rank
         self.exit: RankExit | None = None  # set once all reports and output have been passed on
         self._error: dict[str, Any] = {}
+        self._has_script_ended = False
         self._failed_s, self._running_s = float("inf"), time.monotonic()
         setup.reports.touch()
         self._reports, self._partial_report = setup.reports.open("rb"), b""
@@ -94,12 +95,15 @@ class RankProcess:
         *lines, self._partial_report = (self._partial_report + self._reports.read()).split(b"\n")
         reports = [(kind, fields) for kind, fields in map(json.loads, lines)]
         for kind, fields in reports:
+            self._has_script_ended |= kind == "ended"
             if kind == "error":
                 self._error, self._failed_s = fields, time.monotonic()
         if code is not None or self._is_stuck():
             self.close()
             if self._error:
                 self.exit = RankExit(code=EXIT_FAILED, **self._error)
+            elif self._has_script_ended and code == -signal.SIGABRT:
+                self.exit = RankExit(code=0)  # Gloo's threads sometimes abort Python's shutdown.
             else:
                 code = self._popen.returncode
                 self.exit = RankExit(code=code, fault="machine" if code < 0 else "script")
