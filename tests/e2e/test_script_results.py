@@ -15,6 +15,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.1)
 loader = torch.utils.data.DataLoader(torch.ones(160, 4), 8)
 """
 PRINTS = r"""
+sys.stdout.reconfigure(encoding="utf-8")
 print("<before>\n")
 logging.getLogger("torch").warning("<earlier handler>")
 atexit.register(print, "<exit handler>")

@@ -33,6 +33,11 @@ def capture_output(receive: Receive) -> Iterator[None]:
         pipe = None
         if os.name == "posix" and [*map(_descriptor, streams.values())] == [1, 2]:
             pipe = stack.enter_context(closing(_NativeOutput(receive)))
+            for stream in streams.values():
+                # A stream that was opened on a file asks for its position when it is reconfigured.
+                attributes = getattr(getattr(stream, "buffer", None), "__dict__", {})
+                attributes["tell"] = lambda: 0
+                stack.callback(attributes.pop, "tell", None)
         for name, stream in streams.items():
             stack.enter_context(closing(_WriteHook(name, stream, receive, pipe)))
         yield
