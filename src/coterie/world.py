@@ -138,6 +138,7 @@ class World:
     time_factors: tuple[tuple[str, float], ...] = ()  # measured over predicted, by kind of round
     allows_timed: bool = True  # whether the job can use rounds that end by the clock
     main_agent: str = ""  # runs a script's main process, so no plan may leave it out for speed
+    num_whole_parts: int = 0  # the micro-batches in a step, if they must not be cut
 
     @cached_property
     def min_spare_bytes(self) -> float:

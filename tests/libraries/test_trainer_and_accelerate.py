@@ -45,6 +45,15 @@ def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metri
 
 
 @long
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_trainer_repeats_a_cut_step_whose_loss_has_changed(runs: Runs, accumulate: int):
+    options = {"model": "bert", "max_steps": 104, "changes_at": 100, "learning_rate": 0.01}
+    options |= {"per_device_train_batch_size": 7, "gradient_accumulation_steps": accumulate}
+    runs.compare(TRAINER, options)
+    assert "Agents train on whole micro-batches" in str(runs.events())
+
+
+@long
 def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Runs):
     runs.together(ACCELERATE, {"decay_on_main": True}, num_agents=2)
     assert "their weights would diverge" in str(runs.events())
@@ -139,13 +148,6 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
             {},
             "--strategy=dylu(2)",
             refusal("counted-steps/strategy"),
-            marks=long,
-        ),
-        pytest.param(
-            TRAINER,
-            {"model": "bert", "class_weights": [1.0, 5.0]},
-            "--exact",
-            "class weights",
             marks=long,
         ),
         pytest.param(

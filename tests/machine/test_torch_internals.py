@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from coterie.machine import torch_internals as internals
-from coterie.machine.torch_internals import defer_compiler
+from coterie.machine.torch_internals import defer_compiler, result_dtypes
 
 CLASSES = [c for c in vars(torch.optim).values() if inspect.isclass(c) and issubclass(c, Optimizer)]
 DENSE = [cls for cls in CLASSES if cls not in (Optimizer, torch.optim.SparseAdam)]
@@ -183,3 +183,7 @@ def test_a_float16_matrix_is_applied_in_float32():
     if "fbgemm" in torch.backends.quantized.supported_engines:
         inputs = torch.tensor([[[1 + 2.0**-20, 2.0**20]]])
         assert product(inputs).tolist() == [[[2.0**21 + 1, 0.5 + 2.0**-21]]]
+
+
+def test_result_dtypes_show_half_precision() -> None:
+    assert result_dtypes(torch.ones(1, requires_grad=True).half().grad_fn) == [torch.float16]

@@ -33,14 +33,38 @@ def summed(out, y, step):
     return F.mse_loss(out, y, reduction="sum")
 
 
-def padded(out, y, step):
+def tags(y):
     """Treat each sample as two tokens, of which the second may be padding."""
-    tags = torch.where(y[:, 1:3] > 0.3, (y[:, ::3] > 0).long(), -100)
-    return F.cross_entropy(out.reshape(-1, 2), tags.flatten())
+    return torch.where(y[:, 1:3] > 0.3, (y[:, ::3] > 0).long(), -100)
 
 
-def class_weights(out, y, step):
-    return F.cross_entropy(out, y.argmax(1), out.new_tensor([1.0, 0.2, 5.0, 2.0]))
+def classes(y):
+    return y.argmax(1)
+
+
+def labelled(make_labels, loss):
+    """Return a loss that derives its labels from the targets, unless `with_labels` does that."""
+
+    def on_targets(out, y, step):
+        return loss(out, make_labels(y))
+
+    on_targets.parts = make_labels, loss
+    return on_targets
+
+
+def with_labels(name, y):
+    """Return a loss and its targets for a dataset that holds finished labels, as most do."""
+    if not hasattr(LOSSES[name], "parts"):
+        return LOSSES[name], y
+    make_labels, loss = LOSSES[name].parts
+    return lambda out, labels, step: loss(out, labels), make_labels(y)
+
+
+padded = labelled(tags, lambda out, labels: F.cross_entropy(out.reshape(-1, 2), labels.flatten()))
+
+
+def class_weights(out, labels):
+    return F.cross_entropy(out, labels, out.new_tensor([1.0, 0.2, 5.0, 2.0]))
 
 
 def dice(out, y, step):
@@ -59,11 +83,11 @@ def compiled(loss):
 
 LOSSES = {
     "mse": lambda out, y, step: F.mse_loss(out, y),
-    "cross-entropy": lambda out, y, step: F.cross_entropy(out, y.argmax(1)),
-    "binary": lambda out, y, step: F.binary_cross_entropy_with_logits(out, y.sigmoid()),
+    "cross-entropy": labelled(classes, F.cross_entropy),
+    "binary": labelled(torch.sigmoid, F.binary_cross_entropy_with_logits),
     "sum": summed,
     "padded": padded,
-    "class-weights": class_weights,
+    "class-weights": labelled(classes, class_weights),
     "smoothed": lambda out, y, step: F.cross_entropy(out, y.argmax(1), label_smoothing=0.1),
     "sum-by-length": lambda out, y, step: summed(out, y, step) / len(out),
     "mean-and-sum": lambda out, y, step: F.l1_loss(out, y) + 0.1 * out.square().sum(),

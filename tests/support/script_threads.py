@@ -55,7 +55,10 @@ class ThreadAgent(threading.Thread):
         self.sent, self.members, self.result, self.error = [], (), None, None
         hello = messages.Hello(name=name, pid=1, cores=1, memory_bytes=1, device="cpu", endpoint="")
         job = script_job(Path(__file__), [], {"agents": 2, "exact": True, **settings})
-        self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.sent.append, str))
+        self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.send, str))
+
+    def send(self, message):
+        self.sent.append(message)
 
     def run(self):
         TURN.acquire()
@@ -132,10 +135,10 @@ class ThreadAgent(threading.Thread):
         return assembler.files
 
 
-def run_agents(train, orders, files=None, **settings):
+def run_agents(train, orders, files=None, kind=ThreadAgent, **settings):
     """Run `train(me)` on an agent for each list of orders, and return the agents."""
     links = {(a, b): Queue() for a in orders for b in orders}
-    agents = [ThreadAgent(*each, links, train, files or {}, settings) for each in orders.items()]
+    agents = [kind(*each, links, train, files or {}, settings) for each in orders.items()]
     gc.freeze()  # the search for schedulers would otherwise visit all imported modules
     for agent in agents:
         agent.start()

@@ -274,6 +274,10 @@ class Job(JobSection):
     exact: Flag = False
     """Whether to allow only strategies that equal training on one machine. `auto` then chooses
     neither local steps nor compression."""
+    loss_reduction: Literal["auto", "mean", "sum", "other"] = "auto"
+    """Declares that a script's loss is a `mean` or a `sum` over independent samples, so that agents
+    may cut its micro-batches. With `other`, they keep them whole. With `auto`, they check the
+    loss."""
     deterministic: Flag = False
     """Whether the job must give bitwise the same result every time. Agents then need a strategy
     other than `auto`."""

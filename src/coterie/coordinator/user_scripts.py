@@ -13,6 +13,7 @@ from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.main_process import release_output
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
+from coterie.coordinator.rounds.script_shares import note_division
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.runs import events
@@ -28,6 +29,7 @@ ScriptMessage = (
     | messages.EpochOrder
     | messages.StepLoss
     | messages.IndexMiscounted
+    | messages.BatchDivision
     | SharedValue
     | ScriptEndedEarly
     | TrackersWanted
@@ -42,6 +44,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_output(run, name, message)
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
+        case messages.BatchDivision():
+            note_division(run, message)
         case messages.EpochOrder():
             _compare_order(run, name, message)
         case messages.IndexMiscounted():

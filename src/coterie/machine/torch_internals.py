@@ -244,3 +244,8 @@ class PrivateWorkMethods:
 
     def _source_rank(self: Any) -> Any:
         return self.source_rank()
+
+
+def result_dtypes(node: Any) -> list[torch.dtype]:
+    """Return the dtypes of the tensors that the operation of an autograd node has produced."""
+    return [each.dtype for each in getattr(node, "_input_metadata", ())]

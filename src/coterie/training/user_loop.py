@@ -92,6 +92,7 @@ class UserLoop(Protocol):
     upcoming_batches: UpcomingBatches
     batch_ratio: float  # the samples of a global step divided by this agent's samples
     round_plan: RoundPlan | None
+    keeps_whole: bool  # whether this round must not cut micro-batches
 
     @property
     def num_positions(self) -> int | None:

@@ -32,6 +32,9 @@ def initialised(model):
     return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 
 
+ESTIMATED = {"exact": False, "loss_reduction": "auto"}
+
+
 def weights_of(*models):
     return torch.cat([p.detach().flatten() for model in models for p in model.parameters()])
 
@@ -68,7 +71,10 @@ def assert_as_plain(train, orders, **settings):
         me.shares_schedulers = False  # the search for schedulers would take most of the time
         return train(me)
 
-    wanted, agents = train(None), run_agents(on_agent, orders, **settings)
+    wanted, agents = (
+        train(None),
+        run_agents(on_agent, orders, **{"loss_reduction": "mean", **settings}),
+    )
     for agent in agents:
         if orders[agent.name][-1] is STOP:
             torch.testing.assert_close(agent.result, wanted, atol=1e-6, rtol=0)
@@ -189,7 +195,7 @@ EARLY = [fetch_first, before_backward, before_step, before_forward]
 )
 def test_batches_may_be_fetched_early(loop, accumulate):
     train = training(loop, accumulate=accumulate)
-    assert_as_plain(train, changing_shares())
+    assert_as_plain(train, changing_shares(), **({} if loop in EARLY else ESTIMATED))
     torch.testing.assert_close(train(SingleAgent()), train(None))
 
 
@@ -216,7 +222,7 @@ def test_half_of_a_sum_beside_another_sum_is_not_a_mean_over_two_samples():
             (losses(x).sum() + 0.5 * losses(-x).sum()).backward()
             step()
 
-    assert_as_plain(training(as_in_a_vae), changing_shares())
+    assert_as_plain(training(as_in_a_vae), changing_shares(), **ESTIMATED)
 
 
 def two_ahead(losses, step, loader, num, convert=lambda x: x):
@@ -282,7 +288,7 @@ def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
 
 def test_one_backward_pass_over_unequal_parts_needs_stable_shares():
     with pytest.raises(JobError, match="stable_shares=True"):
-        run_agents(training(one_backward, accumulate=2), changing_shares())
+        run_agents(training(one_backward, accumulate=2), changing_shares(), loss_reduction="mean")
     assert_as_plain(training(one_backward, accumulate=2, stable_shares=True), changing_shares())
 
 
@@ -337,7 +343,11 @@ def test_optimizers_step_in_turns(options, orders):
 
 def test_agents_that_take_different_turns_are_stopped():
     with pytest.raises(TrainingError, match="stepped different optimizers"):
-        run_agents(partial(gan, is_due=lambda me, _: me.name == "a"), changing_shares())
+        run_agents(
+            partial(gan, is_due=lambda me, _: me.name == "a"),
+            changing_shares(),
+            loss_reduction="mean",
+        )
 
 
 def test_a_recurrent_model_asks_for_stable_shares_and_keeps_its_rows():

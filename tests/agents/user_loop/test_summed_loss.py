@@ -6,15 +6,11 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.agents.user_loop import summed_loss as loss_graph
 from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.summed_loss import (
-    SUM_NOTICE,
-    UNKNOWN_WARNING,
     LoaderSizes,
     SummedLosses,
 )
-from coterie.errors import JobError
 
 SIZES = LoaderSizes(batch_size=20, num_train=1000)
 GENERATOR = torch.Generator().manual_seed(0)
@@ -95,37 +91,32 @@ def gradient(loss_of, rows=slice(None), summed=None):
 
 
 def combined(loss_of, cut=7, reduction="auto"):
-    warnings = set()
-    total = sum(
-        gradient(loss_of, rows, SummedLosses(reduction, SIZES, warnings.add))
+    return sum(
+        gradient(loss_of, rows, SummedLosses(reduction, SIZES))
         for rows in (slice(cut), slice(cut, None))
     )
-    return total, warnings
 
 
 @pytest.mark.parametrize("cut", [7, 5, 9])
 @pytest.mark.parametrize("name", SUMS)
 def test_sums_are_added(name, cut):
-    found, warnings = combined(SUMS[name], cut)
+    found = combined(SUMS[name], cut)
     torch.testing.assert_close(found, gradient(SUMS[name]))
-    assert warnings == {SUM_NOTICE}
 
 
 @pytest.mark.parametrize("cut", [7, 3, 9])
 @pytest.mark.parametrize("name", MEANS)
 def test_means_are_averaged(name, cut):
-    found, warnings = combined(MEANS[name], cut)
+    found = combined(MEANS[name], cut)
     torch.testing.assert_close(found, gradient(MEANS[name]), atol=1e-5, rtol=1e-5)
-    assert not warnings
 
 
-def test_a_divisor_of_unknown_origin_is_reported_and_counts_as_a_mean():
+def test_a_divisor_of_unknown_origin_counts_as_a_mean():
     def by_tokens(model, x, y):
         return model(x).square().sum() / (len(x) + 4)
 
-    found, warnings = combined(by_tokens)
-    assert warnings == {UNKNOWN_WARNING}
-    torch.testing.assert_close(found, combined(by_tokens, reduction="mean")[0])
+    found = combined(by_tokens)
+    torch.testing.assert_close(found, combined(by_tokens, reduction="mean"))
 
 
 def test_sums_that_are_divided_by_the_labels_of_each_column_count_as_means():
@@ -133,44 +124,8 @@ def test_sums_that_are_divided_by_the_labels_of_each_column_count_as_means():
         mask = F.one_hot(y, 3)
         return ((model(x) * mask).sum(0) / mask.sum(0)).mean()
 
-    found, warnings = combined(masked)
-    assert warnings == {UNKNOWN_WARNING}
-    torch.testing.assert_close(found, combined(masked, reduction="mean")[0])
-
-
-def test_a_script_may_change_from_a_mean_to_a_sum():
-    summed = SummedLosses(sizes=SIZES)
-    gradient(MEANS["divided"], slice(7), summed)
-
-    def negated(model, x, y):
-        return -model(x).square().sum()
-
-    wanted = gradient(negated, slice(7), SummedLosses(sizes=SIZES))
-    torch.testing.assert_close(gradient(negated, slice(7), summed), wanted)
-
-
-def test_a_factor_that_follows_the_batch_size_makes_a_mean():
-    def by_inverse(model, x, y):
-        return 1 / len(x) * model(x).square().sum()
-
-    summed = SummedLosses(sizes=SIZES)
-    gradient(by_inverse, slice(2), summed)  # a factor of 0.5 looks like a constant
-    wanted = gradient(by_inverse, slice(7))
-    torch.testing.assert_close(gradient(by_inverse, slice(7), summed), wanted)
-
-
-def test_a_divisor_with_two_readings_is_refused_until_the_reduction_is_stated():
-    by_constant, halved = SUMS["by the batch size"], MEANS["halved"]
-    with pytest.raises(JobError, match="cannot tell how to combine gradients"):
-        combined(by_constant, cut=10)
-    torch.testing.assert_close(combined(by_constant, 10, "sum")[0], gradient(by_constant))
-    torch.testing.assert_close(combined(halved, 10, "mean")[0], gradient(halved))
-
-
-def test_a_graph_without_the_known_attributes_counts_as_a_mean(monkeypatch):
-    monkeypatch.setattr(loss_graph, "_input_shape", lambda node: node._saved_nothing)
-    found, _ = combined(SUMS["flattened"])
-    torch.testing.assert_close(found, combined(SUMS["flattened"], reduction="mean")[0])
+    found = combined(masked)
+    torch.testing.assert_close(found, combined(masked, reduction="mean"))
 
 
 def test_alone_the_uneven_batches_of_a_summed_loss_are_not_reweighted():
@@ -183,33 +138,3 @@ def test_alone_the_uneven_batches_of_a_summed_loss_are_not_reweighted():
         model(x).sum().backward()
         optimizer.step()
     torch.testing.assert_close(model.weight[0], -X.sum(0))
-
-
-def test_a_loss_whose_sums_may_be_out_of_reach_gets_a_warning(monkeypatch):
-    monkeypatch.setattr(loss_graph, "MAX_VISITED_NODES", 8)
-
-    def hidden_sum(model, x, y):
-        return sum((model(x).mean() for _ in range(20)), start=model(x).sum())
-
-    (warning,) = combined(hidden_sum)[1]
-    assert "too many terms" in warning
-
-
-def test_a_loss_with_more_sums_than_are_searched_is_refused(monkeypatch):
-    monkeypatch.setattr(loss_graph, "MAX_VISITED_NODES", 8)
-
-    def many(model, x, y):
-        return sum(SUMS["cross-entropy"](model, x, y) for _ in range(20))
-
-    with pytest.raises(JobError, match="too many terms"):
-        combined(many)
-    torch.testing.assert_close(combined(many, reduction="sum")[0], gradient(many))
-
-
-def test_a_constant_that_first_looks_like_the_batch_size_is_reported_and_judged_again():
-    guesses, layer = [], torch.nn.Linear(3, 1)
-    summed = SummedLosses(sizes=SIZES, on_guess=guesses.append)
-    for num, expected in ((2, False), (7, True), (2, True)):
-        with summed.scaled(-0.5 * layer(torch.ones(num, 3)).sum(), num, 20 / num) as is_sum:
-            assert is_sum == expected
-    assert len(guesses) == 1

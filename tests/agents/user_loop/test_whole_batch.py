@@ -46,7 +46,10 @@ def train(me, loss=squared, norm=nn.Identity, accumulate=1):
     samples = TensorDataset(INPUTS, (INPUTS[:, 0, 0] > 0).long())
     loader = DataLoader(samples, batch_size=8 // accumulate)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    model, optimizer, loader = me.prepare(model, optimizer, loader, accumulate=accumulate)
+    reduction = "mean" if loss in (squared, own_rows) else "auto"
+    model, optimizer, loader = me.prepare(
+        model, optimizer, loader, accumulate=accumulate, reduction=reduction
+    )
     for inputs, labels in loader:
         loss(me, model(inputs), labels).backward()
         optimizer.step()

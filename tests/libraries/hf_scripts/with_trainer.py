@@ -23,6 +23,8 @@ class Trainer(transformers.Trainer):
         super()._save(output_dir, state_dict)
 
     def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        if self.state.global_step >= changes_at:
+            return model(**inputs).loss.sqrt()
         if not class_weights:
             return super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
         labels, weights = inputs.pop("labels"), torch.tensor(class_weights)
@@ -30,6 +32,7 @@ class Trainer(transformers.Trainer):
 
 
 class_weights, checkpoint = OPTIONS.pop("class_weights", None), OPTIONS.pop("resume", None)
+changes_at = OPTIONS.pop("changes_at", float("inf"))
 if checkpoint == "latest":
     checkpoint = any(OUT.glob("checkpoint-*"))
 callbacks = [Average()] if common.KILLS else []

@@ -1,7 +1,7 @@
 """Feeds a hand-written Accelerate loop with this agent's part of each batch.
 
 The loop runs once for every batch on every agent, so that its counters stay right. Where the agent
-has no part, it gets one sample, and the backward pass is left out.
+has no part, it gets two samples, and the backward pass is left out.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.adapters.unsupported import script_frames
 from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.micro_batches import NUM_FILLER
 from coterie.agents.user_loop.proxies import gradient_versions
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.tasks.samples import to_device
@@ -123,6 +124,7 @@ class AccelerateLoop(AcceleratedTraining):
         if self._model_loss.is_usable:  # unless the script edits gradients
             versions = gradient_versions(self.steps.loop.model.parameters())
             self._model_loss.is_usable = self._is_trained and versions == self._versions
+        self.steps.can_repeat = self._model_loss.is_usable
         while not (is_taken := self.submit()) and self._model_loss.is_usable:
             self._compute_again(groups)
         if not is_taken:
@@ -139,7 +141,8 @@ class AccelerateLoop(AcceleratedTraining):
         for group in groups:
             for part in self.steps.divide(group):
                 if part.own:
-                    loss = self._model_loss.compute(to_device(part.data, self.accelerator.device))
+                    self.steps.watch(part, data := to_device(part.data, self.accelerator.device))
+                    loss = self._model_loss.compute(data)
                     self.steps.backward(part, loss, self._run_backward)
 
     def _begin_epoch(self, num_skipped: int) -> None:
@@ -189,11 +192,12 @@ class AccelerateLoop(AcceleratedTraining):
             self.has_partial_batches |= len(part.own) < len(part.batch) and self.steps.is_open
             data, self._saved_buffers = part.data, []
             if not part.own:
-                data = self.steps.part(part.batch, part.batch[:1]).data
+                data = self.steps.part(part.batch, part.batch[:NUM_FILLER]).data
                 if self.steps.has_batch_norm:
                     self._saved_buffers = [(b, b.clone()) for b in self.steps.loop.model.buffers()]
             data = copy.copy(data) if device is None else to_device(copy.copy(data), device)
             self._model_loss.watch(data)
+            self.steps.watch(part, data)
             try:
                 yield data
             finally:

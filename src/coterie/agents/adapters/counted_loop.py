@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -16,6 +17,7 @@ from torch.optim import Optimizer
 from coterie.agents.adapters.step_shares import RoundSteps, Share, round_shares
 from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.thread_handoff import EpochRequest, StepRequest
+from coterie.errors import Aborted
 from coterie.leases import Lease
 from coterie.training.parameter_vector import named_parameters
 
@@ -45,6 +47,7 @@ class CountedLoop(ScriptLoop):
         self._requested = first_step, Share()
         self.gradient_norm: Tensor | None = None  # of the last combined gradient, before clipping
         self.is_computing = False
+        self._abort: Aborted | None = None  # of the current round
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -53,6 +56,8 @@ class CountedLoop(ScriptLoop):
         return self._epoch_size
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
+        if self._abort is not None:  # the worker tries again after a streamed gradient
+            raise self._abort
         self._requested = self._unrequested.popleft()
         self.num_epochs = data_epoch + 1
         return super().compute_gradient(indices, data_epoch)
@@ -67,7 +72,8 @@ class CountedLoop(ScriptLoop):
 
     def count_round(self, number: int, agent: str, leases: Mapping[str, Lease]) -> None:
         """Assign the framework's next steps to a round that begins."""
-        shares = round_shares(leases, agent)
+        self._abort = None
+        shares = [replace(s, keeps_whole=self.keeps_whole) for s in round_shares(leases, agent)]
         self.round_steps = self.round_steps.followed_by(number, len(shares))
         steps = list(enumerate(shares, self.round_steps.start))
         self._unrequested = deque([step for step in steps if step[1].fraction] or steps[-1:])
@@ -121,6 +127,13 @@ class CountedLoop(ScriptLoop):
         """Respond without a gradient, as after an overflow in half precision."""
         self.is_computing = False
         self._skip_step()
+        self._end_script_if_stopped()
+
+    def abort(self) -> None:
+        """Make all agents compute this step again, with the shares that hold by then."""
+        self.is_computing = False
+        self._abort = Aborted("the loss needs whole micro-batches")
+        self._answer_request(self._abort)
         self._end_script_if_stopped()
 
     def gradients(self) -> list[Tensor]:

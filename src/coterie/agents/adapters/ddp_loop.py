@@ -19,11 +19,24 @@ from coterie.agents.adapters.ddp_metrics import RankMetrics, script_stack
 from coterie.agents.adapters.ddp_numbering import BatchNumbering
 from coterie.agents.adapters.ddp_optimizers import ScriptOptimizers, twin_of
 from coterie.agents.adapters.patching import announce_batch_size
-from coterie.agents.adapters.step_gradient import MEAN_REDUCTION, compares_samples
 from coterie.agents.adapters.unsupported import script_frames, script_place
+from coterie.agents.user_loop.autograd_graph import (
+    MEAN_REDUCTION,
+    Node,
+    children,
+    constant_of,
+    is_scaling,
+    kind,
+    walk,
+)
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.shared_loader import SharedLoader
-from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.summed_loss import (
+    LoaderSizes,
+    SummedLosses,
+    depends_on_samples,
+    sums_values,
+)
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
 
@@ -60,29 +73,45 @@ class _RankSums(SummedLosses):
     """Scales summed losses as DDP does, which averages the sums of its ranks."""
 
     def __init__(self, me: GroupAgent, sizes: LoaderSizes, num_ranks: int) -> None:
-        super().__init__("auto", sizes, on_guess=lambda _: me.report_inexact(UNEVEN_LOSS_PROBLEM))
+        super().__init__("auto", sizes)
         self._me, self.num_ranks = me, num_ranks
         self._is_checked = me.is_alone and num_ranks == 1  # for coupled samples
 
     def scaled(  # type: ignore[override]
         self, loss: Tensor, num_samples: int, factor: float
     ) -> AbstractContextManager[bool]:
-        if _has_uneven_mean(loss.grad_fn):
+        if _has_uneven_mean(loss, num_samples, self._sizes):
             self._me.report_inexact(UNEVEN_LOSS_PROBLEM)
-        if not self._is_checked and compares_samples(loss, num_samples):
+        if not self._is_checked and _compares_samples(loss, num_samples):
             self._me.report_inexact(COUPLED_LOSS_PROBLEM)
         self._is_checked = True
         return super().scaled(loss, num_samples, factor / self.num_ranks)
 
 
-def _has_uneven_mean(node: Any, depth: int = 8) -> bool:
-    """Return whether a term of a loss is a cross-entropy with class weights or ignored labels."""
-    kind = type(node).__name__
-    if kind.startswith("NllLoss") and saved_by(node, "reduction", None) == MEAN_REDUCTION:
-        return bool(saved_by(node, "total_weight") != saved_by(node, "target").numel())
-    if not depth or not kind.startswith(("AddBackward", "MulBackward", "DivBackward", "ToCopy")):
-        return False
-    return any(_has_uneven_mean(child, depth - 1) for child, _ in node.next_functions)
+def _has_uneven_mean(loss: Tensor, num_samples: int, sizes: LoaderSizes) -> bool:
+    """Return whether a term of a loss is divided by class weights or by a count of labels."""
+
+    def is_uneven(node: Node) -> bool:
+        if kind(node).startswith("NllLoss") and saved_by(node, "reduction") == MEAN_REDUCTION:
+            return bool(saved_by(node, "total_weight") != saved_by(node, "target").numel())
+        if kind(node) != "Div" or not is_scaling(node) or not sums_values(children(node)[0]):
+            return False
+        divisor = float(constant_of(node))
+        return divisor not in sizes.constants and divisor % num_samples > 0
+
+    terms = walk(loss.grad_fn, lambda node: kind(node) in ("Add", "Mul", "Div", "ToCopy"))
+    return any(map(is_uneven, terms))
+
+
+def _compares_samples(loss: Tensor, num_samples: int) -> bool:
+    """Return whether a loss depends on a matrix of similarities between its samples."""
+    sizes = {num_samples * num_views for num_views in (1, 2, 3)}
+    return any(
+        {saved_by(node, "self_sym_sizes")[0], saved_by(node, "mat2_sym_sizes")[1]} <= sizes
+        and all(map(depends_on_samples, children(node)))
+        for node in walk(loss.grad_fn)
+        if kind(node) == "Mm" and len(children(node)) == 2
+    )
 
 
 class DdpLoop:
@@ -152,6 +181,7 @@ class DdpLoop:
         for triple in zip(optimizers, twins, prepared, strict=True):
             self.optimizers.redirect(*triple)
         sizes = LoaderSizes(sampler.rank_batch_size, num, len(cast(Any, loader.dataset)))
+        me.loop.loss_check = None  # the batches of ranks are always cut
         me.loop.summed_losses = _RankSums(me, sizes, sampler.inner.num_replicas)
         ranks = f"DDP with a batch size of {sampler.rank_batch_size:,} and --ranks {self.num_ranks}"
         announce_batch_size(me, ranks, loader.batch_size or 1, num)

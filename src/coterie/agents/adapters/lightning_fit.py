@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 import torch
@@ -27,6 +27,7 @@ from coterie.agents.user_loop.proxies import OptimizerProxy
 
 T = TypeVar("T")
 Closure = Callable[[], Any]
+_BATCH_HOOKS = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 _STARTER_KEY = "lightning starter"
 
 
@@ -127,8 +128,25 @@ class LightningFit:
             self._parts, self._arguments = self.steps.divide(batches.take(num)), []
             num_taken = self._progress.num_taken + num
             for part in self._parts:
-                self.part = part
-                yield part.data if part.own else batches.fetch(part.batch[:NUM_FILLER])
+                yield self._enter(part)
+
+    def _enter(self, part: Part) -> Any:
+        """Make a part the current one, and return its data or filler."""
+        self.part = part
+        if self._edits_batches:
+            self.steps.watch(part, part.data)
+        return part.data if part.own else self.steps.batches.fetch(part.batch[:NUM_FILLER])
+
+    @cached_property
+    def _edits_batches(self) -> bool:
+        """Whether hooks may change a batch before `training_step`, for example to mix samples."""
+        owners = filter(None, (self.trainer.lightning_module, self.trainer.datamodule))
+        base = self._package.core.hooks.DataHooks
+        return any(
+            getattr(type(owner), hook) is not getattr(base, hook)
+            for owner in owners
+            for hook in _BATCH_HOOKS
+        )
 
     def _begin_epoch(self, loader: DataLoader[Any]) -> None:
         self._filler_output = None
@@ -177,6 +195,8 @@ class LightningFit:
             self._step_numbers = self._progress.numbers()
         self._arguments.append(arguments)
         if not self.has_filler:
+            if self.part is not None and not self._edits_batches:
+                self.steps.watch(self.part, batch)
             return run(batch, *arguments)
         if self.is_current or self._filler_output is None:
             with keeping_statistics(self.trainer.lightning_module):
@@ -221,8 +241,7 @@ class LightningFit:
     def _train_parts(self, optimizer: Optimizer) -> Any:
         trainer, loss = self.trainer, None
         for part, arguments in list(zip(self._parts, self._arguments, strict=False)):
-            self.part = part
-            data = part.data if part.own else self.steps.batches.fetch(part.batch[:NUM_FILLER])
+            data = self._enter(part)
             output = trainer.strategy.training_step(transfer_batch(trainer, data), *arguments)
             if output is not None:
                 loss = output["loss"] if isinstance(output, Mapping) else output

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from coterie.agents.user_loop.autograd_graph import is_scaling, walk
 from coterie.machine.torch_internals import write_count
 
 
@@ -60,10 +61,8 @@ class ModelLoss:
         """Compare the loss of a backward pass with the recorded one."""
         own, own_node = self._losses[0] if len(self._losses) == 1 else (None, None)
         self.stop()
-        node: Any = loss.grad_fn
-        while node is not own_node and type(node).__name__ in ("MulBackward0", "DivBackward0"):
-            node = node.next_functions[0][0] if node.next_functions[1][0] is None else None
-        if own is None or node is None or not node is own_node is own.grad_fn:
+        is_multiple = own_node in walk(loss.grad_fn, is_scaling)
+        if own is None or not is_multiple or own_node is not own.grad_fn:
             self.is_usable = False
             return
         scale = 1.0 if loss is own else float(torch.autograd.grad(loss, own, retain_graph=True)[0])

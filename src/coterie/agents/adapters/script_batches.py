@@ -20,7 +20,8 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from coterie.agents.adapters.refusals import real_ranks_needed
-from coterie.agents.user_loop.prefetch import BatchFetcher
+from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch, unpack_samples
+from coterie.agents.user_loop.worker_streams import uncollated
 from coterie.tasks.passes import seeded_rng
 
 STREAM_EPOCH_STEPS = 1000  # that the run counts as an epoch if the dataset has no length
@@ -58,6 +59,8 @@ class ScriptBatches:
             raise real_ranks_needed("shared/loader", "`batch_size=None`")
         self._loader = loader
         self._is_stream = isinstance(loader.dataset, IterableDataset)
+        has_workers = self._is_stream and loader.num_workers
+        self._workers = uncollated(loader, loader.generator) if has_workers else None
         self._random_state = torch.get_rng_state()
         self._order: Sequence[Items] = ()
         self._ahead = deque[Items]()
@@ -70,12 +73,16 @@ class ScriptBatches:
         """Draw the batches of an epoch, and leave out the first `num_skipped` ones."""
         loader = self._loader
         with self.common_random(first_step):
-            _draw_seeds([*[None] * self.num_other_draws, loader.generator])
+            _draw_seeds([None] * self.num_other_draws)
+            if self._workers is not None:
+                self._unread = islice(map(unpack_samples, self._workers), num_skipped, None)
+            else:
+                _draw_seeds([loader.generator])
             if not self._is_stream:
                 self._order = [list(map(int, batch)) for batch in loader.batch_sampler or ()]
         self.num_other_draws = 0
         self._ahead = deque(self._order[num_skipped:])
-        if self._is_stream:
+        if self._is_stream and self._workers is None:
             self._unread = islice(self._read_stream(first_step), num_skipped, None)
         self._fetcher.begin_epoch()
 
@@ -93,6 +100,10 @@ class ScriptBatches:
         if self._is_stream:
             return self._loader.collate_fn(list(items))
         return self._fetcher.fetch(items)
+
+    def fetch_here(self, items: Items) -> Any:
+        """Fetch samples in this process, without disturbing what workers prefetch."""
+        return self.fetch(items) if self._is_stream else fetch_batch(self._loader, items)
 
     @contextmanager
     def common_random(self, seed: int) -> Iterator[None]:

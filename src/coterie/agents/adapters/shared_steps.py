@@ -25,6 +25,7 @@ from coterie.agents.adapters.script_batches import EpochOrder, Items, ScriptBatc
 from coterie.agents.adapters.step_gradient import Part, StepGradient
 from coterie.agents.adapters.step_shares import RoundSteps, Share
 from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.loss_check import LossCheck
 from coterie.agents.user_loop.script_calls import wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes
 from coterie.agents.user_loop.wrappers import PreparedObjects
@@ -88,9 +89,12 @@ class SharedSteps:
             model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
         )
         self.loop.accumulate, self.loop.is_in_epoch = accumulate, True
-        sizes = LoaderSizes(batches.batch_size, accumulate, num_train)
-        report = (lambda problem: None) if me.is_alone else me.report_inexact
-        self.gradient = StepGradient(model, sizes, batches.fetch, report)
+        sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
+        self.check = self.loop.loss_check = LossCheck(
+            prepared.model, sizes, self._fetch_here, me.check_settings(), is_framework=True
+        )
+        self.gradient = StepGradient(model, sizes, self._fetch_here, self.check)
+        self.can_repeat = True  # whether a step can be computed again without the script's loop
         me.use_loop(self.loop, prepared, self.loop.count_round)
         me.register_state(shared_steps=self)
         wrap_backward(self._checking_backward)
@@ -135,6 +139,14 @@ class SharedSteps:
         data = self.batches.fetch([*own] * num_copies) if own else None
         return Part(batch, own, data, num_copies)
 
+    def _fetch_here(self, items: Items) -> Any:
+        return self.batches.fetch_here(items)  # Lightning may replace the loader
+
+    def watch(self, part: Part, data: Any) -> None:
+        """Note the data of a part as the script receives it, before its forward pass."""
+        if part.own:
+            self.check.watch(data, part.own)
+
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Run the backward pass of a part, unless it has no samples."""
         self._is_in_backward = True
@@ -146,7 +158,10 @@ class SharedSteps:
 
     def end_step(self, is_finite: bool = True) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
-        if self.share is not None and is_finite:
+        has_cut = self.gradient.has_cut
+        if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
+            self.loop.abort()
+        elif self.share is not None and is_finite:
             self.loop.submit(float(self.gradient.loss), self.gradient.weight)
         elif self.share is not None:
             self.loop.skip()

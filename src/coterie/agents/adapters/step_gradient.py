@@ -15,30 +15,15 @@ from torch import Tensor, nn
 
 from coterie.agents.adapters.script_batches import Items
 from coterie.agents.adapters.step_shares import Share
+from coterie.agents.user_loop.autograd_graph import StandardLoss
+from coterie.agents.user_loop.cut_trial import Combine
+from coterie.agents.user_loop.loss_check import UNEVEN, LossCheck
 from coterie.agents.user_loop.summed_loss import (
-    SUM_NOTICE,
     LoaderSizes,
+    Reduction,
     SummedLosses,
-    depends_on_samples,
 )
-from coterie.machine.torch_internals import saved_by
 from coterie.tasks.loss_weights import script_weight
-
-MEAN_REDUCTION = 1  # of torch's loss functions
-DIVISOR_PROBLEM = (
-    "The loss is divided by a number that Coterie cannot compute for the whole batch, so agents "
-    "weight it by their samples or labels, and the result may differ from that of one machine. Use "
-    "the model's own loss, or a mean over samples."
-)
-COUPLED_PROBLEM = (
-    "The loss relates the samples of a batch to each other, as a contrastive loss or the balancing "
-    "loss of a mixture of experts does. Each agent sees only its own samples, so the result "
-    "differs from that of one machine. Use one agent, or a loop of your own with me.gather."
-)
-UNEVEN_PROBLEM = (
-    "The script accumulates gradients of a cross-entropy with class weights or ignored labels, so "
-    "the result differs slightly from that of one machine. Use a larger batch without accumulation."
-)
 
 
 @dataclass(frozen=True)
@@ -69,11 +54,10 @@ class StepGradient:
         model: nn.Module,
         sizes: LoaderSizes,
         fetch: Callable[[Items], Any],
-        report_inexact: Callable[[str], None],
+        check: LossCheck,
     ) -> None:
-        self._model, self._fetch, self._report_inexact = model, fetch, report_inexact
-        self._sums = SummedLosses("auto", sizes, self._note_sum)
-        self._is_checked = False
+        self._model, self._sizes, self._fetch, self._check = model, sizes, fetch, check
+        self.defined_losses: Combine | None = None  # if the framework divides by all targets
         self.begin(Share())
 
     def begin(self, share: Share) -> None:
@@ -81,13 +65,14 @@ class StepGradient:
         self._share, self._num_batches = share, 0
         self._single: _Divisor | None = None
         self._is_normalized = False
+        self.has_cut = False  # whether the gradient is right only for a loss that may be cut
         self.weight: float | None = 0.0  # in the agents' mean; None stands for the share's size
         self.loss: Tensor | float = 0.0  # this agent's estimate of the whole step's loss
 
     def add_batches(self, num: int, get_gradients: Callable[[], list[Tensor]]) -> None:
         """Extend the step. A script that accumulates by itself does so after backward passes."""
         self._num_batches += num
-        if self._num_batches > 1:
+        if self._num_batches > 1 or self._share.keeps_whole:
             self.weight = None
         if self._single is not None:
             factor, self._single = self._factor(self._single), None
@@ -101,31 +86,32 @@ class StepGradient:
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Call `run` with the weighted loss, unless the part has no targets."""
-        if not self._is_checked and len(part.batch) > 1:
-            self._check(part, loss)
-        if self._is_normalized or self._share.fraction == 1:
-            self.weight = self.weight if self._is_normalized else None
+        reduction, is_whole = self._read(loss), len(part.own) == len(part.batch)
+        self.has_cut |= self._share.fraction < 1 and (self._is_normalized or not is_whole)
+        if self._is_normalized:
             self._run(loss, 1.0, run)
             return
-        num_samples = len(part.own) * part.num_copies
-        with self._sums.scaled(loss, num_samples, len(part.batch) / num_samples) as is_sum:
+        if is_whole and (self.weight is None or self._share.fraction == 1):
+            self.weight = None
+            self._run(loss, 1 / self._share.fraction, run)
+            return
+        num_samples, sums = len(part.own) * part.num_copies, SummedLosses(reduction, self._sizes)
+        with sums.scaled(loss, num_samples, len(part.batch) / num_samples) as is_sum:
             divisor = _Divisor(part, len(part.own)) if is_sum else self._divisor(part, loss)
+            before = self.loss
             if divisor.value and self._num_batches == 1:
                 self._single, self.weight = divisor, divisor.value
                 self._run(loss, 1.0, run)
             elif divisor.value:
                 self._run(loss, self._factor(divisor), run)
+        if is_sum:
+            self.loss = before + (self.loss - before) * len(part.batch) / num_samples
 
-    def _check(self, part: Part, loss: Tensor) -> None:
-        """Report an inexact loss at the first step, even if only a later plan divides a batch."""
-        self._is_checked, config = True, getattr(self._model, "config", None)
-        balances_experts = getattr(config, "output_router_logits", False)
-        if balances_experts or compares_samples(loss, len(part.own) * part.num_copies):
-            self._report_inexact(COUPLED_PROBLEM)
-        if self._num_batches > 1 and not self._is_normalized:
-            has_class_weights = saved_by(_cross_entropy_node(loss), "weight", None) is not None
-            if has_class_weights or not self._divisor(part, loss).is_known:
-                self._report_inexact(UNEVEN_PROBLEM)
+    def _read(self, loss: Tensor) -> Reduction:
+        if self.defined_losses is None:
+            return self._check.read(loss, self._num_batches)
+        self._check.read_defined(loss, self.defined_losses)
+        return "auto"
 
     def _run(self, loss: Tensor, factor: float, run: Callable[[Tensor], None]) -> None:
         weighted = loss if factor == 1.0 else loss * factor
@@ -135,9 +121,11 @@ class StepGradient:
     def _divisor(self, part: Part, loss: Tensor) -> _Divisor:
         num_labels = script_weight(self._model, part.data)
         value, is_even = num_labels, True
-        if (node := _cross_entropy_node(loss)) is not None:
-            value = float(saved_by(node, "total_weight"))
-            is_even = value == (num_labels or saved_by(node, "target").numel())
+        if (standard := StandardLoss.of(loss)) and (total := standard.total_weight) is not None:
+            value, is_even = (
+                total,
+                total == (standard.target.numel() if num_labels is None else num_labels),
+            )
         if value is None:
             return _Divisor(part, len(part.own))
         return _Divisor(part, value / part.num_copies, num_labels is not None, is_even)
@@ -146,49 +134,9 @@ class StepGradient:
         part = divisor.part
         fraction = len(part.own) / len(part.batch)
         if fraction < 1 and not divisor.is_known:
-            self._report_inexact(UNEVEN_PROBLEM)
+            self._check.refuse(UNEVEN)
         elif fraction < 1 and divisor.counts_labels:
             # A collator that masks tokens at random may give the whole batch fewer labels.
             num_labels = script_weight(self._model, self._fetch(part.batch)) or 0.0
             fraction = divisor.value / max(divisor.value, num_labels)
         return fraction / self._share.fraction
-
-    def _note_sum(self, text: str) -> None:
-        if text != SUM_NOTICE:
-            self._report_inexact(DIVISOR_PROBLEM)
-
-
-def _cross_entropy_node(loss: Tensor) -> Any:
-    """Return the autograd node of a loss that is a multiple of torch's mean cross-entropy."""
-    node: Any = loss.grad_fn
-    while type(node).__name__.startswith(("MulBackward", "DivBackward", "ToCopyBackward")):
-        inputs = [child for child, _ in node.next_functions if child is not None]
-        node = inputs[0] if len(inputs) == 1 else None
-    is_found = type(node).__name__.startswith("NllLoss")
-    return node if is_found and saved_by(node, "reduction", None) == MEAN_REDUCTION else None
-
-
-def compares_samples(loss: Tensor, num_samples: int) -> bool:
-    """Return whether a loss depends on a matrix of similarities between the samples of its batch.
-
-    >>> import torch
-    >>> embedded = nn.Linear(2, 3)(torch.ones(3, 2))
-    >>> compares_samples((embedded @ embedded.T).mean(), 3)
-    True
-    >>> compares_samples(nn.Linear(3, 3, bias=False)(embedded).mean(), 3)
-    False
-    """
-    sizes = {num_samples * num_views for num_views in (1, 2, 3)}
-    waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
-    seen = set(waiting)
-    while waiting:
-        node = waiting.pop()
-        inputs = [child for child, _ in node.next_functions if child is not None]
-        if type(node).__name__.startswith("MmBackward") and len(inputs) == 2:
-            left, right = (saved_by(node, f"{side}_sym_sizes", (0, 0)) for side in ("self", "mat2"))
-            have_samples = (depends_on_samples(each, includes_node=True) for each in inputs)
-            if {left[0], right[1]} <= sizes and all(have_samples):
-                return True
-        waiting += set(inputs) - seen
-        seen.update(inputs)
-    return False

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 
+from coterie.agents.user_loop.micro_batches import whole_batches
 from coterie.leases import Lease
 
 
@@ -16,6 +17,7 @@ class Share:
     start: int = 0
     stop: int = 0
     total: int = 1
+    keeps_whole: bool = field(default=False, repr=False)  # whether no batch may be cut
 
     @property
     def fraction(self) -> float:
@@ -28,6 +30,9 @@ class Share:
         >>> [(part.start, part.stop) for part in Share(2, 6, 10).slices([4, 4, 2])]
         [(2, 4), (0, 2), (0, 0)]
         """
+        if self.keeps_whole:
+            own = whole_batches(self.start, self.stop, self.total, len(batch_sizes))
+            return [slice(0, size if at in own else 0) for at, size in enumerate(batch_sizes)]
         start, stop = (edge * sum(batch_sizes) // self.total for edge in (self.start, self.stop))
         return [
             slice(min(size, max(0, start - offset)), min(size, max(0, stop - offset)))

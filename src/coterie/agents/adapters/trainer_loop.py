@@ -10,7 +10,7 @@ import json
 import math
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,8 +33,8 @@ from coterie.agents.adapters.trainer_callbacks import (
     may_decide_alone,
 )
 from coterie.agents.user_loop.group_agent import GroupAgent
+from coterie.agents.user_loop.model_calls import leaving_no_trace
 from coterie.errors import CheckpointError
-from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.samples import to_device
 
 Original = Callable[..., Any]
@@ -160,6 +160,7 @@ class TrainerLoop(AcceleratedTraining):
         """Train on a part, or return at once if this agent has no samples of the batch."""
         self.part = self._parts.popleft()
         if self.part.own:
+            self.steps.watch(self.part, inputs)
             return train(model, inputs, num_items)
         model.train()
         return torch.zeros((), device=self.trainer.args.device)
@@ -206,9 +207,16 @@ class TrainerLoop(AcceleratedTraining):
     def _divide(self) -> tuple[list[Any], Any]:
         parts = self.steps.divide(self._batches)
         samples, num_items = self._with_targets([part for part in parts if part.own])
-        if self.steps.share is not None and self._divides_by_targets is None:
+        share, has_problem = self.steps.share, bool(self.steps.check.problem)
+        keeps_whole = share is not None and share.keeps_whole
+        if share and self._divides_by_targets is None and not (keeps_whole and has_problem):
             self._divides_by_targets = self._probe_loss()
-        if self._divides_by_targets:
+        self.steps.gradient.defined_losses = self._summed if self._divides_by_targets else None
+        if keeps_whole:
+            if num_items is not None and len(samples) < len(parts):  # as on one machine
+                whole = [p if p.own else self.steps.part(p.batch, p.batch) for p in parts]
+                num_items = self._with_targets(whole)[1]
+        elif self._divides_by_targets:
             self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
             parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
         self._parts, own = deque(parts), iter(samples)
@@ -225,24 +233,36 @@ class TrainerLoop(AcceleratedTraining):
 
         Many models and subclasses accept that argument and ignore it.
         """
-        for batch, sample in ((each, item) for each in self._batches for item in each):
-            (inputs,), num_items = self._with_targets([self.steps.part(batch, [sample])])
+        is_whole = self.steps.share is not None and self.steps.share.keeps_whole
+        singles = ((each, [item]) for each in self._batches for item in each)
+        for batch, sample in ((each, each) for each in self._batches) if is_whole else singles:
+            (inputs,), num_items = self._with_targets([self.steps.part(batch, sample)])
             if num_items is None:
                 return False
+            self.trainer.model_wrapped.train()
             loss = self._loss(inputs, num_items) if num_items else 0.0
             if loss and math.isfinite(loss):
                 return self._loss(inputs, 2 * num_items) / loss < 0.75
         return None
 
+    def _summed(self, parts: Sequence[tuple[Any, int]]) -> list[Tensor]:
+        """Add up the losses of some batches, each of which is divided by its own targets."""
+        total = 0.0
+        for data, _ in parts:
+            (inputs,), num_items = self._with_targets([Part((), (), data)])
+            total += float(num_items) and float(num_items) * self._compute_loss(inputs, num_items)
+        return [torch.tensor(total)]
+
     def _loss(self, inputs: Any, num_items: Any) -> float:
+        with leaving_no_trace(self.trainer.model_wrapped):
+            return self._compute_loss(inputs, num_items)
+
+    def _compute_loss(self, inputs: Any, num_items: Any) -> float:
         trainer, model = self.trainer, self.trainer.model_wrapped
         trainer.current_gradient_accumulation_steps = len(self._batches)
-        buffers = [(b, b.clone()) for b in model.buffers()] if self.steps.has_batch_norm else []
-        with fork_random_state(), trainer.compute_loss_context_manager():
+        with trainer.compute_loss_context_manager():
             inputs = trainer._prepare_inputs(copy.copy(inputs))
-            loss: Tensor = trainer.compute_loss(model.train(), inputs, num_items_in_batch=num_items)
-        for buffer, saved in buffers:
-            buffer.data.copy_(saved)
+            loss: Tensor = trainer.compute_loss(model, inputs, num_items_in_batch=num_items)
         return float(loss.detach())
 
     # -- events, logs and checkpoints -------------------------------------------------------------

@@ -250,6 +250,8 @@ class Worker(GroupMember):
                 continue
             self.adopt_strategy(block.strategy)
             self.trust, self.streams_gradients = block.trust, block.hands_out
+            if (user_loop := self.learner.setup.user_loop) is not None:
+                user_loop.keeps_whole = block.keeps_whole
             yield from self._enter_epoch(block)
             if self.active_strategy.exchange.asynchronous:
                 yield from push_round(self, round_number, block.data_epoch, leases)

@@ -174,8 +174,9 @@ class ScriptAgent(ABC):
         Args:
             things: The models, their optimizers, the training loader and any schedulers.
             accumulate: The number of batches that make one optimizer step.
-            reduction: Whether the loss is a "mean" or a "sum" over the batch. By default this is
-                read from the autograd graph, for each term of the loss.
+            reduction: Declares that the loss is a "mean" or a "sum" over independent samples, so
+                that agents may cut its batches. With "other", they keep them whole. By default,
+                they check the loss.
             check_data: Whether agents compare a few samples to check that they have the same data.
             stable_shares: Whether each agent keeps the same rows of every batch, for a loop that
                 carries state between batches. The default is True for a model with recurrent
@@ -188,7 +189,9 @@ class ScriptAgent(ABC):
             JobError: If agents cannot share one of the objects.
         """
         if reduction not in get_args(Reduction):
-            raise JobError(f'Unknown reduction {reduction!r}. Use "auto", "mean" or "sum".')
+            raise JobError(
+                f'Unknown reduction {reduction!r}. Use "auto", "mean", "sum" or "other".'
+            )
         if self.things is not None:
             raise JobError(
                 "The script calls me.prepare more than once. Pass all objects in one call."

@@ -12,9 +12,23 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    RandomSampler,
+    SequentialSampler,
+    default_collate,
+)
 
-from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepBatches, split_step
+from coterie.agents.user_loop.drawn_batches import DrawnSamples
+from coterie.agents.user_loop.micro_batches import (
+    NUM_FILLER,
+    MicroBatch,
+    StepBatches,
+    split_step,
+    whole_batches,
+)
+from coterie.agents.user_loop.worker_streams import WorkerStream
 from coterie.errors import JobError
 from coterie.leases import epoch_order
 from coterie.tasks.passes import Streamed, Transformed, seeded_rng
@@ -118,6 +132,12 @@ class BatchOrder:
         self.keeps_rows = False  # whether an agent needs the same rows of all batches of a step
         batcher: Any = loader.batch_sampler
         self.is_regular = type(batcher) is BatchSampler  # only the last batch may be smaller
+        if isinstance(samples, WorkerStream):
+            self.is_regular = all(len(each) == loader.batch_size for each in samples.batches[:-1])
+        # With another collate function, the shape of a sample may depend on the rest of its batch.
+        self.has_equal_shapes = loader.collate_fn is default_collate or isinstance(
+            samples, DrawnSamples
+        )
         sampler = batcher.sampler if self.is_regular else None
         self.is_sequential = isinstance(samples, Streamed) or (
             type(sampler) is SequentialSampler and len(sampler) == len(samples)
@@ -131,6 +151,8 @@ class BatchOrder:
 
     def _measure(self, batcher: Any) -> tuple[int, int]:
         """Return the number of positions in a batch and in an epoch."""
+        if isinstance(self._samples, WorkerStream) and not self.is_regular:
+            return batcher.batch_size, batcher.batch_size * len(self._samples.batches)
         if self._draws is None or (self.is_regular and hasattr(batcher.sampler, "__len__")):
             num, size = len(batcher.sampler if self._draws else self._samples), batcher.batch_size
             return size, num - num % size if batcher.drop_last else num
@@ -151,6 +173,8 @@ class BatchOrder:
         indices: Sequence[int] = range(start, min(start + self.batch_size, self.num_positions))
         if self._draws is not None:
             indices = self._drawn_batches(epoch)[number]
+        elif isinstance(self._samples, WorkerStream):
+            indices = self._samples.batches[number]
         elif not self.is_sequential:
             shuffled = epoch_order(len(self._samples), self._seed, epoch, ())
             indices = shuffled[start : start + len(indices)].tolist()
@@ -216,6 +240,25 @@ class BatchOrder:
                 micro_batches[at] = MicroBatch(part * copies, copies, scale)
         return StepBatches(tuple(micro_batches), number, num_samples / self._step_size(number))
 
+    def whole_step(self, epoch: int, positions: Sequence[int], is_padded: bool) -> StepBatches:
+        """Return the whole micro-batches at consecutive positions, and filler for the others.
+
+        With `is_padded`, filler also completes the short last step of an epoch.
+        """
+        number, start = divmod(positions[0], self.batch_size * self._accumulate)
+        batches, size = self._step_batches(epoch, number), self._step_size(number)
+        num_samples = sum(map(len, batches))
+        filler = MicroBatch(batches[0][:NUM_FILLER], scale=0.0)
+        parts = [filler] * (self._accumulate if is_padded else len(batches))
+        for at in whole_batches(start, start + len(positions), size, len(batches)):
+            scale = 1.0 if self.is_regular else num_samples / len(batches) / len(batches[at])
+            parts[at] = MicroBatch(list(batches[at]), scale=scale)
+        return StepBatches(tuple(parts), number, num_samples / size, is_whole=True)
+
+    def _step_batches(self, epoch: int, step: int) -> list[Sequence[int]]:
+        numbers = range(step * self._accumulate, self.num_batches)[: self._accumulate]
+        return [self.batch(epoch, number) for number in numbers]
+
     def _step_size(self, number: int) -> int:
         size = self.batch_size * self._accumulate
         return min(size, self.num_positions - number * size)
@@ -227,9 +270,7 @@ class BatchOrder:
 
         The batches are interleaved, so that consecutive offsets hold the same rows of each.
         """
-        first, size = step * self._accumulate, self._step_size(step)
-        numbers = range(first, min(first + self._accumulate, self.num_batches))
-        batches = [self.batch(epoch, number) for number in numbers]
+        batches, size = self._step_batches(epoch, step), self._step_size(step)
         if len(batches) == 1 and len(batches[0]) == size:
             return batches, [[batches[0][offset] for offset in offsets]]
         if self.keeps_rows and all(len(batch) * len(batches) == size for batch in batches):

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, cast
 
 import torch
@@ -26,7 +26,9 @@ from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.loop import NO_STEP_ERROR, ScriptLoop
+from coterie.agents.user_loop.loss_check import CheckSettings, LossCheck
 from coterie.agents.user_loop.multi_optimizer import OtherOptimizers
+from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
 from coterie.agents.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
@@ -36,7 +38,7 @@ from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.script_state import LoopState, ScriptState
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.step_collectives import StepCollectives
-from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.summed_loss import LoaderSizes, Reduction, SummedLosses
 from coterie.agents.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
 from coterie.agents.user_loop.whole_batch import BatchPart, gather, share_batch_norm
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
@@ -48,10 +50,12 @@ from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_machine_error
 from coterie.runs.best_weights import BestScore
 from coterie.sync.parser import parse
+from coterie.tasks.passes import Streamed
 from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import CountRound
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
+    BatchDivision,
     DataWarning,
     EpochOrder,
     Hello,
@@ -162,7 +166,11 @@ class GroupAgent(ScriptAgent):
     def _batch_part(self) -> BatchPart | None:
         """Return this agent's part of the current batch, or None if no other agent has a part."""
         loop, collectives = self.loop, self._collectives
-        if collectives is None or not loop.is_in_step:
+        if (
+            collectives is None
+            or not loop.is_in_step
+            or (loop.loss_check and loop.loss_check.is_testing)
+        ):
             return None
         members, strategy = collectives.member.membership.members, collectives.member.strategy
         if len(members) > 1 and strategy is not None and not strategy.has_common_steps:
@@ -403,7 +411,7 @@ class GroupAgent(ScriptAgent):
 
     def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
         prepared.validated()
-        if prepared.loader.num_workers and prepared.is_stream:
+        if prepared.loader.num_workers and isinstance(prepared.loader.dataset, Streamed):
             self.print("num_workers is ignored, because each agent reads the stream itself.")
         order = self._batch_order(prepared, accumulate)
         batch_size = order.batch_size if order else prepared.loader.batch_size or 1
@@ -413,7 +421,11 @@ class GroupAgent(ScriptAgent):
         loop.report_inexact = self.report_inexact
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
-        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self.warn, self.report_inexact)
+        settings = self.check_settings(prepared.reduction)
+        loop.summed_losses = SummedLosses(settings.reduction, sizes)
+        if order is not None:
+            fetch = partial(fetch_batch, prepared.loader, samples=prepared.samples)
+            loop.loss_check = LossCheck(prepared.model, sizes, fetch, settings, is_framework=False)
         follow_script(loop.seen_loss.note)
         wrap_backward(loop.backward)
         self._seeds.separate()
@@ -437,6 +449,23 @@ class GroupAgent(ScriptAgent):
         take_over_clipping(loop.take_over_clip)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples)
+
+    def check_settings(self, reduction: Reduction = "auto") -> CheckSettings:
+        """Return the settings for the check of a script's losses. The job overrules the script."""
+        job, told = self._context.job, set[tuple[int, str, int]]()
+
+        def tell(division: BatchDivision) -> None:
+            assert self._worker is not None  # A new group may have a new coordinator.
+            key = self._worker.membership.version, division.cuts, division.num_parts
+            if key not in told:
+                told.add(key)
+                self._context.send(division)
+
+        reduction = reduction if job.loss_reduction == "auto" else job.loss_reduction
+        if self.is_alone and reduction == "auto":
+            reduction = "other"  # there is nothing to find out
+        warn = (lambda text: None) if self.is_alone else self.warn
+        return CheckSettings(reduction, job.exact, job.deterministic, tell, warn)
 
     def report_inexact(self, problem: str) -> None:
         """Warn that the result differs from that of one machine, or refuse it if it must not."""
@@ -500,7 +529,8 @@ class GroupAgent(ScriptAgent):
             loop.order.has_coupled_samples = True
         self._carry_state(worker)
         learner.warm_up([0])
-        context.send(learner.ready().model_copy(update={"max_steps": self.max_steps}))
+        stated = {"max_steps": self.max_steps, "division": loop.first_division}
+        context.send(learner.ready().model_copy(update=stated))
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):
             self._schedules.begin(request.data_epoch)

@@ -17,7 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.agents.user_loop.autograd_graph import StandardLoss
 from coterie.agents.user_loop.batch_order import BatchOrder
+from coterie.agents.user_loop.loss_check import LossCheck
 from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.proxies import OptimizerProxy
 from coterie.agents.user_loop.read_ahead import (
@@ -32,7 +34,7 @@ from coterie.agents.user_loop.read_ahead import (
 )
 from coterie.agents.user_loop.script_calls import Clip, SeenLoss, clip_norm
 from coterie.agents.user_loop.step_supply import Prefetch, StepSupply
-from coterie.agents.user_loop.summed_loss import SummedLosses
+from coterie.agents.user_loop.summed_loss import Reduction, SummedLosses
 from coterie.agents.user_loop.thread_handoff import (
     EpochRequest,
     StartWorker,
@@ -45,6 +47,7 @@ from coterie.training.user_loop import (
     StepSkipped,
     Successor,
 )
+from coterie.transport.control.messages import BatchDivision
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended
@@ -94,6 +97,7 @@ class ScriptLoop(StepSupply):
         self._num_late_epochs = 0  # begun after the run has ended
         self._init_reading()
         self.summed_losses = SummedLosses()
+        self.loss_check: LossCheck | None = None
         self.report_inexact = warn
         self.batch_ratio = 1.0
         self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
@@ -113,6 +117,11 @@ class ScriptLoop(StepSupply):
     def has_single_backward(self) -> bool:
         """Whether a step takes one batch, and its gradient is exchanged only once."""
         return self.accumulate == 1 and self.turns is None
+
+    @property
+    def first_division(self) -> BatchDivision | None:
+        """How agents may divide a step before any loss was seen."""
+        return self.loss_check.first_division if self.loss_check else None
 
     @property
     def has_clips(self) -> bool:
@@ -248,7 +257,7 @@ class ScriptLoop(StepSupply):
             return
         if step.is_untouched or step.num_turns:
             step.weigh(weight)
-            step.is_weight_stated = not is_inferred
+            step.is_weight_stated = step.is_weight_declared = not is_inferred
         elif self._prefetch is None or self.reads_ahead:  # otherwise the script may only read
             raise TrainingError(
                 "The script calls me.weigh after loss.backward(). Call it before the backward pass."
@@ -264,11 +273,17 @@ class ScriptLoop(StepSupply):
         if step is None:
             yield
             return
+        reduction = self._check_loss(step, loss) if step.current.scale else "auto"
+        if not step.current.scale and step.weight:
+            self.seen_loss.drop_last()
         if step.current.scale and not step.is_weight_stated and self.pace is not Pace.ONE_BY_ONE:
             self._infer_step_divisor(step, loss)
         with ExitStack() as stack:
             if step.current.scale and not step.is_weight_stated:
-                stack.enter_context(self._scaling_sums(step, loss))
+                stack.enter_context(self._scaling_sums(step, loss, reduction))
+            if step.batches.is_whole and not step.is_summed and len(step.parts) < self.accumulate:
+                factor = self.accumulate / len(step.parts)  # which the script has divided by
+                stack.enter_context(SummedLosses("sum").scaled(loss, 1, factor))
             yield
         step.num_backward += 1
         if step.has_queued:
@@ -278,6 +293,39 @@ class ScriptLoop(StepSupply):
         if is_waiting and not self._prefetch and (uses_newest or self.pace is Pace.MERGED):
             self._merge(step)
         step.advance()
+
+    def _has_linked_batches(self, step: OpenStep) -> bool:
+        """Return whether the loss of one micro-batch may depend on another one."""
+        is_early = self.pace not in (Pace.UNKNOWN, Pace.ONE_BY_ONE) or self._prefetch is not None
+        return is_early or step.has_queued or bool(self.order and self.order.keeps_rows)
+
+    def _check_loss(self, step: OpenStep, loss: Tensor) -> Reduction:
+        """Return a loss's reduction if it is known, and weigh a cross-entropy by its labels."""
+        if self.loss_check is None or self.order is None:
+            return "auto"
+        if step.is_weight_stated:
+            self.loss_check.accept()
+            return "mean"
+        standard = StandardLoss.of(loss) if self.has_single_backward and self._cuts(step) else None
+        if standard and step.is_untouched and (weight := standard.total_weight) is not None:
+            num_samples = len(step.current.indices)
+            if self.order.has_equal_shapes:  # a weight in samples lets gradients be streamed
+                weight = weight * num_samples / max(1, standard.target.numel())
+            if weight != num_samples or step.has_stated_weight:
+                step.weigh(weight)
+        return self.loss_check.read(loss, len(step.parts), self._has_linked_batches(step))
+
+    def _cuts(self, step: OpenStep) -> bool:
+        return self.batch_ratio > 1 and not step.batches.is_whole
+
+    def _report_division(self, step: OpenStep) -> None:
+        if (check := self.loss_check) is None or not any(part.scale for part in step.parts):
+            return
+        if is_linked := self._has_linked_batches(step):
+            check.note_linked_batches(step.is_weight_declared)
+        # Where a loss may be cut, that is better than whole micro-batches, which need filler.
+        num_parts = self.accumulate if check.problem and not is_linked else 1
+        check.end_step(num_parts, self._cuts(step))
 
     def _merge(self, step: OpenStep) -> None:
         """Accept a gradient that cannot be attributed to the single batches of its step."""
@@ -293,19 +341,25 @@ class ScriptLoop(StepSupply):
             sizes = len(step.current.indices), sum(len(part.indices) for part in step.parts)
             if divisor := self.summed_losses.step_divisor(loss, *sizes):
                 step.weigh(divisor / len(step.parts))
-                step.is_weight_stated = True
+                step.is_weight_stated = step.is_summed = True
 
     @contextmanager
-    def _scaling_sums(self, step: OpenStep, loss: Tensor) -> Iterator[None]:
+    def _scaling_sums(self, step: OpenStep, loss: Tensor, reduction: Reduction) -> Iterator[None]:
         """Scale a loss's summed terms, so that the agents' mean is the gradient of the sum."""
         assert isinstance(self._request, StepRequest)
         num_samples, scale = len(step.current.indices), step.current.scale
         num_leased = len(self._request.positions) * step.batches.samples_per_position
         factor = self.batch_ratio * num_leased / len(step.parts) / num_samples / scale
-        with self.summed_losses.scaled(loss, num_samples, factor) as is_sum:
+        if reduction == "auto" and step.batches.is_whole:  # weigh it as a script that runs alone
+            reduction = "sum" if self.summed_losses.find(loss, num_samples)[1] else "mean"
+        sums = self.summed_losses if reduction == "auto" else SummedLosses(reduction)
+        with sums.scaled(loss, num_samples, factor) as is_sum:
+            step.is_summed = is_sum
             if is_sum and step.has_stated_weight and step.is_untouched:
                 step.weigh(num_samples * scale)  # in place of the inferred tokens
             self._loss_factor = self.batch_ratio if is_sum else 1.0
+            if not is_sum:  # the losses of filler are left out
+                self._loss_factor = len(step.parts) / sum(part.scale > 0 for part in step.parts)
             yield
 
     def take_over_clip(self, clip: Clip, parameters: Sequence[Tensor]) -> bool:
@@ -384,6 +438,7 @@ class ScriptLoop(StepSupply):
             raise TrainingError(STRATEGY_ERROR)
         if self.order is not None and self._request.positions:
             self.order.confirm(step.data_epoch)
+        self._report_division(step)
         self.weight = step.finish(len(self._request.positions))
         loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan

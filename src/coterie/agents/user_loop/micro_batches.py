@@ -35,6 +35,17 @@ class StepBatches:
     parts: tuple[MicroBatch, ...]
     number: int | None = None  # of the step within its epoch, if known
     samples_per_position: float = 1.0
+    is_whole: bool = False  # whether no agent has cut a micro-batch
+
+
+def whole_batches(start: int, stop: int, total: int, num_batches: int) -> list[int]:
+    """Return the micro-batches whose middles lie in a share, from `start` to `stop` of `total`.
+
+    >>> whole_batches(0, 6, 8, 4), whole_batches(6, 8, 8, 4), whole_batches(6, 8, 8, 1)
+    ([0, 1, 2], [3], [])
+    """
+    middles = ((2 * at + 1) * total // (2 * num_batches) for at in range(num_batches))
+    return [at for at, middle in enumerate(middles) if start <= middle < stop]
 
 
 def split_step(indices: Sequence[int], num: int, min_samples: int = 1) -> StepBatches:

@@ -37,6 +37,8 @@ class OpenStep:
         self.is_fetched_first = False  # whether all batches came before any backward pass
         self.is_dropped = False  # whether the script has discarded the gradient
         self.is_weight_stated = False  # by the script, for the current batch
+        self.is_weight_declared = False  # with `me.weigh`, for any batch
+        self.is_summed = False  # whether the losses of the batches add up to that of the step
         self.current_weight = 0.0
         self._inferred: dict[int, float] = {}  # weights of batches that wait
         self._stated: list[float] = []  # the weights that were passed to `weigh`

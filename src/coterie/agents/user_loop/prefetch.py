@@ -190,12 +190,17 @@ def start_workers(
     )
 
 
-def _init_worker(user_init: Callable[[int], None] | None, number: int) -> None:
+def tie_to_agent() -> None:
+    """Make this worker process end with its agent, and not before."""
     # Peers notice the agent's death when its sockets close, and this process has copies of them, so
     # it dies with the agent. Ctrl-C is for the agent, which may still have a step to finish.
     agent = multiprocessing.parent_process()
     die_with_parent((agent and agent.pid) or os.getppid())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def _init_worker(user_init: Callable[[int], None] | None, number: int) -> None:
+    tie_to_agent()
     seed = torch.initial_seed()
     if user_init is not None:
         user_init(number)

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.agents.user_loop.autograd_graph import operands, walk
 from coterie.machine.torch_internals import saved_by
 
 SAVED_INPUTS = ("input", "indices", "mat1", "self", "target")
@@ -108,12 +109,6 @@ def _storages(data: Any) -> Iterator[torch.UntypedStorage]:
 
 def _saved_inputs(loss: Tensor) -> Iterator[Any]:
     """Yield what was saved by the operations through which data can enter a loss."""
-    waiting: list[Any] = [loss.grad_fn] if loss.grad_fn else []
-    seen = set(waiting)
-    while waiting:
-        node = waiting.pop()
-        children = {child for child, _ in node.next_functions}
-        if None in children or node.name().startswith(("Embedding", "NllLoss")):
+    for node in walk(loss.grad_fn):
+        if None in operands(node) or node.name().startswith(("Embedding", "NllLoss")):
             yield from (saved_by(node, name, None) for name in SAVED_INPUTS)
-        waiting += children - seen - {None}
-        seen |= children

@@ -20,6 +20,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.agents.user_loop.autograd_graph import LOSS_SCALING
+
 Clip = Callable[[], Any]  # clips the gradient that its parameters have when it is called
 # Where a script's calls go: given a call and its parameters, whether it was taken over.
 _take_over: ContextVar[Callable[[Clip, list[Tensor]], bool]] = ContextVar("take_over")
@@ -97,6 +99,10 @@ class SeenLoss:
             self._losses.append(loss)
         self._is_scaled = is_next_scaled
 
+    def drop_last(self) -> None:
+        """Leave out the loss of a batch that does not count."""
+        self._losses[-1:] = [torch.zeros(())]
+
     def total(self) -> float:
         """Return the loss of the step, or NaN if none was seen."""
         return math.fsum(map(float, self._losses)) if self._losses else math.nan
@@ -134,4 +140,7 @@ def _noting_scale(self: Any, outputs: Any) -> Any:
     note_loss = _note_loss.get(None)
     if note_loss is not None and isinstance(outputs, Tensor) and outputs.numel() == 1:
         note_loss(outputs.detach(), True)
-    return _scale(self, outputs)
+    scaled: Any = _scale(self, outputs)
+    if scaled is not outputs and getattr(scaled, "grad_fn", None) is not None:
+        scaled.grad_fn.metadata[LOSS_SCALING] = True
+    return scaled

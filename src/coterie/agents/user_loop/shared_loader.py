@@ -221,7 +221,7 @@ class SharedLoader(LoaderProxy):
         return None
 
     def _plain_batches(self) -> Iterable[Any]:
-        if (order := self._loop.order) is not None and order.has_sampler:
+        if (order := self._loop.order) is not None and (order.has_sampler or not order.is_regular):
             return self._fetch_all(list(order.latest_batches()))
         if self._samples is self._loader.dataset and not isinstance(self._samples, Streamed):
             return self._loader
@@ -246,6 +246,8 @@ class SharedLoader(LoaderProxy):
                 (whole,) = self._fetch_all([order.batch(step.data_epoch, index)])
                 weight *= order.batch_size / (script_weight(self._loop.model, whole) or 1.0)
             step.infer_weight(weight)
+        if self._loop.loss_check is not None and step.parts[step.num_given - 1].scale:
+            self._loop.loss_check.watch(data, indices)
         return data
 
     def _fetch(self, indices: Sequence[int]) -> Any:

@@ -61,6 +61,7 @@ class StepSupply(WorkerRequests):
         self._parameters = [p for _, p in named_parameters(model, optimizer)]
         self.upcoming_batches: UpcomingBatches = tuple
         self.round_plan: RoundPlan | None = None
+        self.keeps_whole = False
         self.open_step: OpenStep | None = None
         self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
         self._prefetch: Prefetch | None = None
@@ -128,6 +129,10 @@ class StepSupply(WorkerRequests):
         self, data_epoch: int, positions: Sequence[int], number: int | None = None
     ) -> StepBatches:
         """Return the micro-batches at some positions, or filler for step `number` without any."""
+        if self.order is not None and positions and self.keeps_whole and self.round_plan:
+            # A loop that fetches a whole step first would count the filler's targets.
+            is_padded = self.pace not in (Pace.WITHIN_STEP, Pace.MERGED)
+            return self.order.whole_step(data_epoch, positions, is_padded)
         if self.order is not None and (positions or number is not None):
             return self.order.step(data_epoch, positions, self._min_samples, number or 0)
         if positions:

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-GATHERED = "coterie.gathered"  # marks the result of `gather` in the autograd graph
+from coterie.agents.user_loop.autograd_graph import GATHERED
 
 
 @dataclass(frozen=True)

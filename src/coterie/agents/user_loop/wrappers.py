@@ -28,6 +28,7 @@ from coterie.agents.user_loop.proxies import LoaderProxy
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.agents.user_loop.turns import Models, SumOverAgents, Turns
+from coterie.agents.user_loop.worker_streams import WorkerStream
 from coterie.errors import JobError
 from coterie.machine.torch_internals import uncompiled
 from coterie.tasks.passes import Streamed, as_map_style
@@ -78,6 +79,8 @@ class PreparedObjects:
     @cached_property
     def samples(self) -> MapStyle:
         """The loader's samples as a map-style dataset. A stream is counted first."""
+        if isinstance(self.loader.dataset, IterableDataset) and self.loader.num_workers:
+            return WorkerStream(self.loader)
         return as_map_style("the loader's dataset", self.loader.dataset)
 
     @property

@@ -52,7 +52,8 @@ def record_prediction_error(run: Run) -> None:
         replace(each, overhead_s=ratio * each.overhead_s, per_sample_s=ratio * each.per_sample_s)
         for each in world.devices
     )
-    if num_samples > 0 and len(devices) == len(plan.shares):
+    follows_plan = not (run.batch_division and run.batch_division.cuts == "untested")
+    if follows_plan and num_samples > 0 and len(devices) == len(plan.shares):
         world = replace(world, devices=devices, time_factors=())
         predicted_per_s = predict(world, run.layout, strategy, plan.shares).throughput_per_s
         errors.add(round_kind(strategy, len(devices)), seconds * predicted_per_s / num_samples)

@@ -11,12 +11,13 @@ from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.decisions.replanning import announce_approximation
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.rounds.balance import balance_block
+from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import LeasedBlock
 from coterie.coordinator.waits import Steps, Wait
-from coterie.leases import MIN_MEMBER_SAMPLES, absorb_single_samples, count_positions, count_steps
+from coterie.leases import MIN_MEMBER_SAMPLES, count_positions, count_steps
 from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import uniform_batch
@@ -47,7 +48,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
     assert strategy is not None
     first_round, timing = ledger.next_round, _timing_fields(run)
-    shares = _script_shares(run, shares) if run.job.script else shares
+    shares, keeps_whole = script_shares(run, shares) if run.job.script else (shares, False)
     # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
@@ -75,6 +76,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
         parts=leased.parts,
         least=min_samples,
         grid=leased.grid,
+        keeps_whole=keeps_whole,
         hands_out=not run.progress.edits_gradients,
         **timing,
     )
@@ -109,14 +111,6 @@ def _timed_block_steps(run: Run, round_steps: int) -> int:
     num_rounds = count_steps(num_left, round_steps)
     num_blocks = max(1, round(num_rounds / max(MIN_TIMED_ROUNDS, TIMED_BLOCK_S / plan.round_s)))
     return min(num_left, round_steps * (num_rounds // num_blocks))
-
-
-def _script_shares(run: Run, planned: Mapping[str, int]) -> Mapping[str, int]:
-    """Return the shares for a user's loop, which may reject single samples or need stable rows."""
-    progress = run.progress
-    if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
-        progress.script_shares = absorb_single_samples(planned)
-    return progress.script_shares
 
 
 def _block_size(run: Run) -> tuple[int, int]:

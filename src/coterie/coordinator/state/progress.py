@@ -20,7 +20,7 @@ from coterie.runs.limits import RecentLoss
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import RoundReport, Scores
+from coterie.transport.control.messages import BatchDivision, RoundReport, Scores
 
 MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
@@ -45,6 +45,7 @@ class TrainingProgress:
         self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
+        self.batch_division: BatchDivision | None = None  # once a script has reported it
         self.script_shares: dict[str, int] = {}  # of the newest block
         self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients

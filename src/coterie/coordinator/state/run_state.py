@@ -69,6 +69,18 @@ class Run(BaseRun):
         return any(m.ready and m.ready.stable_shares for m in self.membership.members.values())
 
     @property
+    def batch_division(self) -> messages.BatchDivision | None:
+        """How agents may divide the steps of a script, or None if they may do so freely."""
+        stated = (m.ready.division for m in self.membership.members.values() if m.ready)
+        return self.progress.batch_division or next(stated, None)
+
+    @property
+    def num_whole_parts(self) -> int:
+        """The micro-batches in a step if plans must keep them whole, and otherwise 0."""
+        division = self.batch_division
+        return division.num_parts if division and division.cuts == "never" else 0
+
+    @property
     def has_begun(self) -> bool:
         """Whether a first plan was made."""
         return self.planning.plan is not None
@@ -126,6 +138,7 @@ class Run(BaseRun):
             fluctuation=self.measurements.fluctuation.fluctuation,
             time_factors=self.measurements.prediction_errors.factors,
             use_all=self.job.agents.use_all,
+            num_whole_parts=self.num_whole_parts,
         )
 
     @property

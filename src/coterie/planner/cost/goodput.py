@@ -49,6 +49,7 @@ from coterie.planner.partition.batch_shares import (
     exact_shares,
     shares_with_all,
     uniform_batch,
+    whole_shares,
 )
 from coterie.planner.partition.pipelines import pipeline_shares
 from coterie.sync.exchange import LinkSpeed
@@ -195,6 +196,8 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
         return pipeline_shares(world.batch, tuple(device.name for device in world.devices))
     share = dynamic_step_shares if strategy.has_dynamic_steps else exact_shares
     shares = share(world.batch, world.devices)
+    if world.num_whole_parts and strategy.has_common_steps and not world.use_all:
+        shares = whole_shares(world.batch, world.num_whole_parts, world.devices)
     needs_all = world.use_all or sum(map(bool, shares.values())) < strategy.min_members
     return _with_main_agent(shares_with_all(shares, world.devices) if needs_all else shares, world)
 

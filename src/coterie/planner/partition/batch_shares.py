@@ -43,6 +43,35 @@ def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
     return shares
 
 
+def whole_shares(total: int, num_parts: int, devices: Sequence[Device]) -> dict[str, int]:
+    """Compute the best shares that consist of whole micro-batches, of which there are `num_parts`.
+
+    If those do not fit into memory, the result is that of `exact_shares`.
+
+    >>> whole_shares(100, 4, [Device("a", 0.0, 0.001, 512), Device("b", 0.0, 0.002, 512)])
+    {'a': 75, 'b': 25}
+    """
+    size = total // math.gcd(total, num_parts)
+    scaled = [
+        replace(d, per_sample_s=size * d.per_sample_s, max_batch=d.max_batch // size)
+        for d in devices
+    ]
+    if batch_capacity(scaled) * size < total:
+        return exact_shares(total, devices)
+    return {name: size * num for name, num in exact_shares(total // size, scaled).items()}
+
+
+def round_to_micro_batches(shares: Mapping[str, int], num_parts: int) -> dict[str, int]:
+    """Round shares to whole micro-batches, so that the largest relative increase is smallest.
+
+    >>> round_to_micro_batches({"a": 9, "b": 6, "c": 1}, 4)
+    {'a': 12, 'b': 4, 'c': 0}
+    """
+    total = sum(shares.values())
+    devices = [Device(name, 0.0, 1 / share, total) for name, share in shares.items() if share]
+    return dict.fromkeys(shares, 0) | whole_shares(total, num_parts, devices)
+
+
 def uniform_batch(total: int, devices: Sequence[Device]) -> int:
     """Return the common batch size when slow agents take fewer steps instead of smaller ones.
 

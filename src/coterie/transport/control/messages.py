@@ -107,6 +107,14 @@ class Hello(WireMessage):
     allowed_bytes: Count | None = None  # the part of the limit that is still free
 
 
+class BatchDivision(WireMessage):
+    """Whether agents may cut the micro-batches of a script, as far as its losses have shown."""
+
+    kind: Literal["batch-division"] = "batch-division"
+    cuts: Literal["untested", "exact", "inexact", "never"]
+    num_parts: int = Field(ge=1)  # the most agents that can share a step without a cut
+
+
 class TaskReady(WireMessage):
     """The agent has built the task."""
 
@@ -126,6 +134,7 @@ class TaskReady(WireMessage):
     sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
     max_steps: Count = 0  # after which a script's loop ends, if that is known
     counts_steps: bool = False  # whether a framework passes through every step on every agent
+    division: BatchDivision | None = None  # of a script, before its first step
     stable_shares: bool = False  # whether a user's loop needs the same rows of every batch
     fixed_rounds: Literal["", "hooks", "stream", "falling-rate"] = ""  # why it cannot use `Timed`
 
@@ -447,6 +456,7 @@ class Block(WireMessage):
     parts: tuple[EpochPart, ...] = ()  # the owners of positions, if agents hold different data
     least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
     grid: int = 0  # the positions of a step, if steps follow the batches of a script's loader
+    keeps_whole: bool = False  # whether agents must not cut the micro-batches of a script
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
     first_step: int | None = None  # the run's steps before this block, if its rounds are timed
     round_s: float = 0.0  # the predicted length of a timed round
@@ -551,7 +561,7 @@ AgentMessage = Annotated[
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
     | IndexMiscounted | StepLoss
     | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
-    | FileOffer | CodeRaised | EpochOrder,
+    | FileOffer | CodeRaised | EpochOrder | BatchDivision,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[

@@ -1,0 +1,47 @@
+"""Fits the planned shares to the micro-batches of a script."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from coterie.coordinator.state.run_state import Run
+from coterie.leases import absorb_single_samples
+from coterie.planner.partition.batch_shares import round_to_micro_batches
+from coterie.transport.control.messages import BatchDivision
+
+MAX_WHOLE_SLOWDOWN = 1.05  # of a step, for which micro-batches stay whole although they need not
+# The first agent prints the script's losses, so it takes whole steps unless it is much slower.
+MIN_FIRST_SPEED = 0.7
+
+
+def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, int], bool]:
+    """Return the shares of the next block, and whether agents must keep micro-batches whole."""
+    progress, division, strategy = run.progress, run.batch_division, run.planning.strategy
+    if not run.needs_stable_shares or progress.script_shares.keys() != planned.keys():
+        progress.script_shares = absorb_single_samples(planned)
+    shares = progress.script_shares
+    if division is None or strategy is None or not strategy.has_common_steps:
+        return shares, False
+    if strategy.exchange.required_members() > 1:  # a robust rule needs every agent's gradient
+        return shares, False
+    whole = round_to_micro_batches(shares, division.num_parts)
+    first = next(iter(run.membership.group.members), "")
+    if division.num_parts == 1 and shares.get(first, 0) >= MIN_FIRST_SPEED * max(shares.values()):
+        whole = dict.fromkeys(shares, 0) | {first: sum(shares.values())}
+    is_balanced = all(whole[name] <= MAX_WHOLE_SLOWDOWN * shares[name] for name in shares)
+    keeps_agents = all(whole[name] for name in shares if shares[name])
+    if division.cuts in ("untested", "never") or (is_balanced and keeps_agents):
+        return whole, division.cuts != "exact" or sum(map(bool, whole.values())) == 1
+    return shares, False
+
+
+def note_division(run: Run, division: BatchDivision) -> None:
+    """Adopt an agent's finding. One against cuts overrules all others for the rest of the run."""
+    if run.job.deterministic or division.cuts == "untested":
+        return  # the shares of a deterministic run must not depend on when a message arrives
+    known, num_before = run.progress.batch_division, run.num_whole_parts
+    is_stricter = known and division.cuts != "exact" and division.num_parts < known.num_parts
+    if known is None or known.cuts == "exact" or is_stricter:
+        run.progress.batch_division = division
+    if run.num_whole_parts != num_before and not run.needs_stable_shares:
+        run.planning.replan_cause = "the loss needs whole micro-batches"

@@ -1,0 +1,142 @@
+"""Under --exact, twenty losses give the plain weights with Trainer, Accelerate and Lightning."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from coterie.agents.adapters.install import watch_imports
+from tests.support.losses import LOSSES, make_model, make_samples, with_labels
+from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, may_cut, weights_of
+
+accelerate = pytest.importorskip("accelerate", reason="make test-libraries installs it")
+lightning, transformers = pytest.importorskip("lightning"), pytest.importorskip("transformers")
+pytestmark = pytest.mark.filterwarnings("ignore")
+RATE = 0.02
+
+
+@pytest.fixture(autouse=True)
+def separate_threads(monkeypatch, tmp_path):
+    """Give each agent's thread the state that the libraries keep for a process."""
+    state = accelerate.state
+    for kind in (state.GradientState, state.AcceleratorState, state.PartialState):
+        monkeypatch.setattr(kind, "_shared_state", state.ThreadLocalSharedDict())
+    monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)
+    monkeypatch.chdir(tmp_path)
+    watch_imports()
+
+
+def with_accelerate(loss, samples, accumulate, me):
+    accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
+    model, loader = make_model(), DataLoader(samples, STEP_SIZE // accumulate)
+    optimizer = torch.optim.SGD(model.parameters(), RATE)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for at, (x, y) in enumerate(loader):
+        with accelerator.accumulate(model):
+            accelerator.backward(loss(model(x), y, at // accumulate))
+            optimizer.step()
+            optimizer.zero_grad()
+    return weights_of(model)
+
+
+def with_lightning(loss, samples, accumulate, me):
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            return loss(self.net(batch[0]), batch[1], self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), RATE)
+
+    module = Module()
+    module.net = make_model()
+    trainer = lightning.Trainer(
+        accelerator="cpu", max_epochs=1, accumulate_grad_batches=accumulate, barebones=True
+    )
+    trainer.fit(module, DataLoader(samples, STEP_SIZE // accumulate))
+    return weights_of(module)
+
+
+def arguments(accumulate):
+    return transformers.TrainingArguments(
+        per_device_train_batch_size=STEP_SIZE // accumulate,
+        gradient_accumulation_steps=accumulate,
+        num_train_epochs=1,
+        optim="sgd",
+        learning_rate=RATE,
+        lr_scheduler_type="constant",
+        max_grad_norm=0,
+        remove_unused_columns=False,
+        save_strategy="no",
+        report_to="none",
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+
+
+def with_trainer(loss, samples, accumulate, me):
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, num_items_in_batch=None):
+            return loss(model(inputs["x"]), inputs["y"], self.state.global_step)
+
+    model, rows = make_model(), [{"x": x, "y": y} for x, y in samples]
+    Trainer(model, arguments(accumulate), train_dataset=rows).train()
+    return weights_of(model)
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+@pytest.mark.parametrize("name", LOSSES)
+@pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
+def test_twenty_losses_are_exact(script, name, accumulate):
+    x, y = make_samples(NUM_SAMPLES)
+    loss, y = with_labels(name, y)
+    assert_exact(partial(script, loss, TensorDataset(x, y), accumulate), may_cut(name, accumulate))
+
+
+def make_language_model():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(
+        vocab_size=16, num_hidden_layers=1, initializer_range=0.3, **sizes
+    )
+    return transformers.LlamaForCausalLM(config)
+
+
+TEXTS = [torch.arange(n, n + 2 + n % 5) % 15 + 1 for n in range(NUM_SAMPLES)]
+
+
+def pad(rows):
+    tokens = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True)
+    return {"input_ids": tokens, "labels": tokens.masked_fill(tokens == 0, -100)}
+
+
+@pytest.mark.parametrize("penalty", [0.0, 0.1])
+def test_the_token_loss_of_trainer_is_cut_unless_a_term_is_added(penalty):
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, num_items_in_batch=None):
+            loss, outputs = super().compute_loss(model, inputs, True, num_items_in_batch)
+            return loss + penalty * outputs.logits.square().mean() if penalty else loss
+
+    def train(me):
+        Trainer(model := make_language_model(), arguments(3), pad, TEXTS).train()
+        return weights_of(model)
+
+    assert_exact(train, may_cut=not penalty)
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+def test_the_own_loss_of_a_language_model_is_cut(accumulate):
+    def train(me):
+        accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
+        model = make_language_model()
+        loader = DataLoader(TEXTS, STEP_SIZE // accumulate, collate_fn=pad)
+        optimizer = torch.optim.SGD(model.parameters(), RATE)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch).loss)
+                optimizer.step()
+                optimizer.zero_grad()
+        return weights_of(model)
+
+    assert_exact(train, may_cut=True)
