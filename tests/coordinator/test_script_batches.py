@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.coordinator.rounds.schedule import issue_block
+from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.checkpoint_writer import ResumeState
@@ -55,3 +56,24 @@ def test_stable_shares_do_not_follow_the_plan(harness, is_stable):
     planned = {**before, "a": before["a"] - 1, "b": before["b"] + 1}
     issue_block(h.run, planned)
     assert h.run.progress.script_shares == (before if is_stable else planned)
+
+
+def test_a_finding_against_cuts_overrules_others_and_changes_the_plan(harness):
+    h = harness(**JOB, exact=True)
+    h.num_script_epochs = 3
+    h.run_until_training()
+    for name, cuts in {"a": "exact", "b": "never", "c": "exact"}.items():
+        h.send(name, messages.BatchDivision(cuts=cuts, num_parts=1))
+    h.run_to_end()
+    assert max(h.events_of("block")[-1]["shares"].values()) == h.run.job.batch
+    assert "the loss needs whole micro-batches" in str(h.events_of("decision"))
+    assert h.times_trained() == {0: {1}, 1: {1}, 2: {1}}
+
+
+@pytest.mark.parametrize(("planned", "expected"), [(49, (50, True)), (40, (40, False))])
+def test_micro_batches_stay_whole_if_that_balances_well(harness, planned, expected):
+    h = harness(**JOB, exact=True)
+    h.num_script_epochs = 2
+    h.run_until_training().send("a", messages.BatchDivision(cuts="inexact", num_parts=4))
+    shares, keeps_whole = script_shares(h.run, {"a": planned, "b": 100 - planned})
+    assert (shares["a"], keeps_whole) == expected

@@ -11,7 +11,7 @@ from coterie.transport.control.messages import BatchDivision
 
 MAX_WHOLE_SLOWDOWN = 1.05  # of a step, for which micro-batches stay whole although they need not
 # The first agent prints the script's losses, so it takes whole steps unless it is much slower.
-MIN_FIRST_SPEED = 0.7
+MIN_FIRST_SPEED, MIN_FIRST_TRIAL_SPEED = 0.7, 0.2
 
 
 def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, int], bool]:
@@ -26,13 +26,21 @@ def script_shares(run: Run, planned: Mapping[str, int]) -> tuple[Mapping[str, in
         return shares, False
     whole = round_to_micro_batches(shares, division.num_parts)
     first = next(iter(run.membership.group.members), "")
-    if division.num_parts == 1 and shares.get(first, 0) >= MIN_FIRST_SPEED * max(shares.values()):
+    if division.num_parts == 1 and _can_take_all(run, first, shares, division.cuts == "untested"):
         whole = dict.fromkeys(shares, 0) | {first: sum(shares.values())}
     is_balanced = all(whole[name] <= MAX_WHOLE_SLOWDOWN * shares[name] for name in shares)
     keeps_agents = all(whole[name] for name in shares if shares[name])
     if division.cuts in ("untested", "never") or (is_balanced and keeps_agents):
         return whole, division.cuts != "exact" or sum(map(bool, whole.values())) == 1
     return shares, False
+
+
+def _can_take_all(run: Run, name: str, shares: Mapping[str, int], is_trial: bool) -> bool:
+    member = run.membership.members.get(name)
+    if member is None or member.device is None or member.device.max_batch < sum(shares.values()):
+        return False
+    min_speed = MIN_FIRST_TRIAL_SPEED if is_trial else MIN_FIRST_SPEED
+    return shares.get(name, 0) >= min_speed * max(shares.values())
 
 
 def note_division(run: Run, division: BatchDivision) -> None:
