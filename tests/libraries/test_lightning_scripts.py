@@ -6,7 +6,15 @@ import pytest
 import torch
 
 from coterie.agents.user_loop.group_agent import GroupAgent
-from tests.agents.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+from tests.agents.user_loop.test_script import (
+    MEMBERSHIP,
+    STOP,
+    Orders,
+    Relaunched,
+    block,
+    offer_epoch,
+    run,
+)
 from tests.support.refusals import refusal
 from tests.support.unchanged_runs import UnchangedRuns
 
@@ -109,12 +117,17 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
         ("data = [data, data]; fit(strategy='ddp', devices=2)", refusal("shared/loader")),
         ("fit(val_check_interval={'minutes': 1})", refusal("shared/timed-validation")),
         ("model.on_train_epoch_end = lambda: model.all_gather(1); fit()", refusal("shared/gather")),
-        ("L.__version__ = '3.0.0'; fit()", "trains with lightning 3.0.0"),
     ],
 )
-def test_unsupported_features_are_refused_before_training(tmp_path, monkeypatch, text, message):
-    orders = Orders()
-    assert message in run_fit(tmp_path, monkeypatch, text, orders)
+def test_unsupported_features_ask_for_real_ranks(tmp_path, monkeypatch, text, message):
+    with pytest.raises(Relaunched) as caught:
+        run_fit(tmp_path, monkeypatch, text, Orders())
+    assert message in caught.value.args[0].reason
+
+
+def test_an_unsupported_version_is_refused(tmp_path, monkeypatch):
+    orders, text = Orders(), "L.__version__ = '3.0.0'; fit()"
+    assert "trains with lightning 3.0.0" in run_fit(tmp_path, monkeypatch, text, orders)
     assert type(orders.sent[-1]).__name__ == "JobRefused"
 
 

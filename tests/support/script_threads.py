@@ -54,6 +54,7 @@ class ThreadAgent(threading.Thread):
         self.orders, self.links, self.train = deque(orders), links, train
         self.sent, self.members, self.result, self.error = [], (), None, None
         hello = messages.Hello(name=name, pid=1, cores=1, memory_bytes=1, device="cpu", endpoint="")
+        settings = {"loss_reduction": "mean", **settings}  # fixed orders cut every batch
         job = script_job(Path(__file__), [], {"agents": 2, "exact": True, **settings})
         self.me = GroupAgent(ScriptContext(hello, job, files, self.execute, self.send, str))
 

@@ -50,11 +50,12 @@ def run_shared(train, **settings):
             return divide(result) if isinstance(result, messages.Block) else result
 
     def on_agent(me):
-        current_script.set(AdaptedScript(me))
+        current_script.set(AdaptedScript(me, me._context))
         me.shares_schedulers = False
         return train(me)
 
     orders = [group(1, "ab"), *steps(1, 0, NUM_STEPS, PLANNED, NUM_STEPS), offer(1, 1), STOP]
+    settings = {"loss_reduction": "auto", **settings}
     agents = run_agents(on_agent, dict.fromkeys("ab", orders), kind=Agent, **settings)
     return agents, blocks[NUM_STEPS]
 

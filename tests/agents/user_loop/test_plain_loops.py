@@ -73,7 +73,7 @@ def assert_as_plain(train, orders, **settings):
 
     wanted, agents = (
         train(None),
-        run_agents(on_agent, orders, **{"loss_reduction": "mean", **settings}),
+        run_agents(on_agent, orders, **settings),
     )
     for agent in agents:
         if orders[agent.name][-1] is STOP:
@@ -288,7 +288,7 @@ def test_an_exact_run_does_not_guess_which_batches_a_loss_covers(loop, num):
 
 def test_one_backward_pass_over_unequal_parts_needs_stable_shares():
     with pytest.raises(JobError, match="stable_shares=True"):
-        run_agents(training(one_backward, accumulate=2), changing_shares(), loss_reduction="mean")
+        run_agents(training(one_backward, accumulate=2), changing_shares())
     assert_as_plain(training(one_backward, accumulate=2, stable_shares=True), changing_shares())
 
 
@@ -343,11 +343,7 @@ def test_optimizers_step_in_turns(options, orders):
 
 def test_agents_that_take_different_turns_are_stopped():
     with pytest.raises(TrainingError, match="stepped different optimizers"):
-        run_agents(
-            partial(gan, is_due=lambda me, _: me.name == "a"),
-            changing_shares(),
-            loss_reduction="mean",
-        )
+        run_agents(partial(gan, is_due=lambda me, _: me.name == "a"), changing_shares())
 
 
 def test_a_recurrent_model_asks_for_stable_shares_and_keeps_its_rows():

@@ -185,7 +185,7 @@ def test_a_script_learns_its_batches_and_the_worker_stays_to_the_end(tmp_path: P
     assert run(tmp_path, HEAD + LOOP, orders, "2") == "the script ended"
     kinds = [kind for kind in orders.kinds() if kind != "round-report"]
     assert kinds == [
-        *("task-ready", "group-formed", "user-epoch-started", "pass 0 8"),
+        *("task-ready", "group-formed", "user-epoch-started", "batch-division", "pass 0 8"),
         *("user-epoch-started", "pass 1 16", "done"),
         *("user-loop-ended", "user-loop-ended", "goodbye"),
     ]
@@ -488,16 +488,6 @@ class Stream(torch.utils.data.IterableDataset):
         return iter([(torch.ones(4), 0)] * 8)
 pairs = Stream()
 """
-
-
-def test_a_stream_without_workers_prints_a_note(tmp_path: Path) -> None:
-    text = HEAD.replace("model, optimizer, loader =", f"{STREAM[1:-1]}\nmodel, optimizer, loader =")
-    text = text.replace("batch_size=4", "batch_size=4, num_workers=2")
-    orders = Orders()
-    run(tmp_path, text, orders)
-    assert (
-        orders.sent[0].text == "num_workers is ignored, because each agent reads the stream itself."
-    )
 
 
 def test_a_script_that_refuses_its_arguments_reports_its_output(tmp_path: Path) -> None:

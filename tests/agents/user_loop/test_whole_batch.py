@@ -76,7 +76,9 @@ CASES = [
 def test_agents_compute_on_the_whole_batch(loss, norm, shares):
     names = sorted({"b", *shares})
     orders = [group(1, names), *steps(1, 0, 4, shares), offer(1, 1), STOP]
-    agents = run_agents(partial(train, loss=loss, norm=norm), dict.fromkeys(names, orders))
+    agents = run_agents(
+        partial(train, loss=loss, norm=norm), dict.fromkeys(names, orders), loss_reduction="auto"
+    )
     assert_as_alone(agents, loss, norm)
 
 
