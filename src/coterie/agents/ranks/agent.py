@@ -38,7 +38,7 @@ from coterie.transport.data.address_store import AddressStoreServer
 
 POLL_S = 0.2
 REPEAT_S = 2.0  # between equal statuses
-MEASURE_S = 1.5
+MEASURE_S, BRIEF_MEASURE_S = 1.5, 0.1
 GPU_CONTEXT_BYTES = 500_000_000  # of each process, which the allocator does not count
 
 
@@ -59,10 +59,12 @@ class RankHosting:
     def first_status(self) -> RankStatus:
         """Measure the agent's speed, unless the job states it, and open its address store."""
         agents, name = self.job.agents, self.hello.name
-        if self.device == "cpu" and self.staging_folder and name in (names := agents.names or ()):
-            speed = agents.speeds[names.index(name)] if agents.speeds else 1.0
+        if agents.speeds and name in (names := agents.names or ()):
+            speed = agents.speeds[names.index(name)]
         else:
-            speed = measure_flops(self.device, MEASURE_S) / (1 + self.rest_ratio)
+            are_equal = self.device == "cpu" and self.staging_folder and not agents.remote
+            speed = measure_flops(self.device, BRIEF_MEASURE_S if are_equal else MEASURE_S)
+            speed /= 1 + self.rest_ratio
             release_freed_memory()
             empty_cache()
         return RankStatus(
