@@ -27,6 +27,10 @@ def trainer(name, module):
     [
         ("accelerate.Accelerator(fsdp_plugin=True)", refusal("shared/sharding")),
         ("transformers.TrainingArguments(auto_find_batch_size=True)", refusal("shared/argument")),
+        (
+            "type('GRPOConfig', (transformers.TrainingArguments,), {'__module__': 'trl'})()",
+            refusal("shared/trainer"),
+        ),
         ("trainer('KTOTrainer', 'trl.trainer')", refusal("shared/trainer")),
         ("trainer('CrossEncoderTrainer', 'sentence_transformers')", refusal("shared/trainer")),
         ("read(sgd(), sgd())", refusal("shared/optimizers")),

@@ -51,6 +51,9 @@ def _check_arguments(script: AdaptedScript, post_init: Original, self: Any) -> N
     for name, row in UNSUPPORTED_ARGUMENTS.items():
         if getattr(self, name, None):
             raise real_ranks_needed(row, f"`{name}`")
+    # These trainers' arguments already check their batch size against the world size.
+    if any(map(_needs_own_batches, type(self).__mro__)):
+        raise real_ranks_needed("shared/trainer", type(self).__name__)
     post_init(self)
 
 
@@ -64,7 +67,8 @@ def _init(script: AdaptedScript, init: Original, self: Any, *args: Any, **option
 def _needs_own_batches(kind: type) -> bool:
     package = kind.__module__.partition(".")[0]
     if package == "trl":  # its online trainers generate their samples in `_prepare_inputs`
-        return kind.__name__ in WHOLE_BATCH_TRL_TRAINERS or "_prepare_inputs" in vars(kind)
+        trainer = kind.__name__.replace("Config", "Trainer")
+        return trainer in WHOLE_BATCH_TRL_TRAINERS or "_prepare_inputs" in vars(kind)
     return package == "sentence_transformers"
 
 

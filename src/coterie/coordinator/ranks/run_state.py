@@ -102,13 +102,12 @@ class RanksRun(BaseRun):
         """Log the progress of rank 0, and what its first step has shown about the script."""
         if not self.has_begun:
             self.has_begun, self.training_began_s = True, self.now_s
+            size = progress.global_batch_size
+            text = f"{size:,}" if size else f"{self.job.num_ranks} times that of one rank"
+            self.say_once(events.ScriptMode(text=f"The global batch size is {text}."))
         if attempt.first_step_s is None:
             attempt.first_step_s = self.now_s
             self.proven.update(attempt.ranks)
-            size = progress.global_batch_size
-            self.say_once(
-                events.ScriptMode(text=f"The global batch size is {size:,}." if size else "")
-            )
         if reason := progress.why_not_restorable:
             self.snapshot = None
             remedy = "After a failure, the script starts again and must load its own checkpoint."
