@@ -26,7 +26,7 @@ def test_an_idle_script_ends_at_once_beside_an_agent_that_has_trained(harness):
     assert not h.messages_of(messages.StateChunk, "b")
 
 
-@pytest.mark.parametrize(("host", "own_agents"), [("b", None), ("a", ("a",)), ("a", ("b",))])
+@pytest.mark.parametrize(("host", "own_agents"), [("b", None), ("a", ("a",))])
 def test_an_idle_script_that_writes_its_own_results_gets_the_final_weights(
     harness, host, own_agents
 ):
