@@ -17,6 +17,7 @@ from coterie.agents.ranks.contract import RankNetwork, RankSetup, RunAccess, Sna
 from coterie.agents.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.agents.ranks.snapshot_files import SnapshotSender, write_snapshot
 from coterie.config.job import Job
+from coterie.config.user_code import shipped_code_advice
 from coterie.errors import EXIT_FAILED, quoted
 from coterie.machine.addresses import host_of
 from coterie.machine.device_speed import measure_flops
@@ -204,6 +205,8 @@ class RankAgent:
             case "relaunch" if rank == 0:  # It may be preparing files while the others wait.
                 self._relaunch = Relaunch(**fields)
                 self._client.send(self._relaunch)
+            case "error" if fields["fault"] == "script":
+                self._client.send(messages.DataWarning(text=shipped_code_advice(self._hosting.job)))
             case "memory":
                 extra_bytes = 0 if self._hosting.device == "cpu" else GPU_CONTEXT_BYTES
                 num_bytes = fields["num_bytes"] + extra_bytes

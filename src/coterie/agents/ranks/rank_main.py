@@ -26,6 +26,7 @@ from coterie.agents.ranks.restore.follow import following_training
 from coterie.agents.runtime.preemption import protect_forked_children
 from coterie.agents.user_loop.main_module import become_script, run_main
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
+from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
 from coterie.machine.open_files import flush_open_files
@@ -66,10 +67,17 @@ def main() -> None:
             link.report("error", error=f"the script ended with {end.code!r:.200}", fault="script")
         raise
     except Exception as error:
-        link.report("error", error=quoted(error)[:MAX_ERROR_CHARS], fault=fault_of(error))
+        link.report("error", error=_with_remedy(error), fault=fault_of(error))
         if not isinstance(error, CoterieError) and fault_of(error) != "network":
             print(describe_error(error), file=sys.stderr)
         sys.exit(EXIT_FAILED)
+
+
+def _with_remedy(error: Exception) -> str:
+    text = quoted(error)[:MAX_ERROR_CHARS]
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f"{text}. {install_advice(error.name)}"
+    return text
 
 
 def _report_end(link: AgentLink, pid: int) -> None:
