@@ -112,3 +112,10 @@ def test_generators_and_closures_continue():
 
 def test_only_changed_values_are_reported_as_lost():
     restarted(lambda: {"a": iter([1, 2]), "b": iter([1, 2])}, lambda s: next(s.a), lost=["a"])
+
+
+def test_changes_in_a_container_that_is_too_large_are_reported():
+    def train(s):
+        s.weights.update(dict.fromkeys(range(100), 2.0))
+
+    restarted(lambda: {"weights": dict.fromkeys(range(9000), 1.0)}, train, lost=["weights"])

@@ -8,7 +8,6 @@ from tests.support.followed_ranks import Attempt, assert_same_files
 
 pytestmark = pytest.mark.processes
 long = pytest.mark.long
-both_ways = pytest.mark.parametrize("skips", [False, True], ids=["repeated", "skipped"])
 
 START = """
 import itertools, os, torch, torch.distributed as dist
@@ -120,7 +119,7 @@ def test_saving_in_every_step_changes_nothing(tmp_path, plain):
     torch.testing.assert_close(load_file(run.newest / "model.safetensors"), dict(weights))
 
 
-@both_ways
+@pytest.mark.parametrize("skips", [False, True], ids=["repeated", "skipped"])
 def test_a_stopped_run_continues_within_an_epoch(tmp_path, plain, stopped, skips):
     assert stopped.reports("stop") == ["steps 17 reached 17"]
     run = stopped.resumed(tmp_path / "run", skips=skips).succeed()
@@ -197,6 +196,14 @@ def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, 
     assert [line[:7] for line in printed(run)] == ["epoch 3", "epoch 4"]
     assert "its own checkpoint" in run.reports("warning")[0]
     assert not run.reports("snapshot")[-1]["is_restorable"]
+
+
+def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
+    loop = "def epoch():\n n = 0\n for b in loader: train(b, n := n + 1)\n return n\n"
+    script = write_script(tmp_path, f"{loop}total = 0\nfor _ in range(3): total += epoch()")
+    first = Attempt(tmp_path / "first", script, until={"steps": 14}).succeed()
+    run = first.resumed(tmp_path / "run", skips=True).run()
+    assert "within an expression" in run.reports("error")[0]
 
 
 def test_state_that_cannot_be_stored_is_named(tmp_path):

@@ -28,7 +28,7 @@ ACTIONS = {
     "replace": lambda: (torch.save(1, "new"), Path("new").replace("out/best")),
     "rotate": lambda: (os.rename("out/best", "old"), os.remove("older")),
     "link": lambda: (torch.save(1, "new"), os.unlink("out/best"), os.link("new", "out/best")),
-    "folder": lambda: (shutil.rmtree("out"), os.mkdir("out"), os.makedirs("a/b")),
+    "folder": lambda: (shutil.rmtree("out"), os.mkdir("out")),
 }
 
 

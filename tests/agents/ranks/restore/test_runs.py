@@ -35,7 +35,8 @@ def assert_same_results(folder, plain):
 def test_a_run_survives_kills_of_rank_0_and_of_another_rank(tmp_path, plain):
     screen = run(tmp_path, kills=KILLS)
     for rank in (0, 1):
-        assert f"agent-{rank} was killed by signal 9. All ranks continue from Coterie's" in screen
+        assert f"Rank {rank} on agent-{rank} was killed by signal 9." in screen
+    assert "continue from Coterie's checkpoint" in screen
     assert_same_results(tmp_path, plain)
 
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.agents.ranks.restore.capture import (
+    SEPARATOR,
     TRAINED,
     Capture,
     State,
@@ -50,6 +51,7 @@ class Assignment:
     def __init__(self, present: Capture, saved: State, device: torch.device | str = "cpu") -> None:
         start = present.start or State()
         self.lost: list[str] = []  # the paths of values that could not be restored
+        self.replaced: set[str] = set()  # the names and keys that now refer to other objects
         self._present, self._device, self._originals = present, device, start.identities
         self._nodes, self._changed = start.nodes | saved.nodes, saved.nodes.keys()
         self._tensors = start.tensors | saved.tensors
@@ -63,6 +65,7 @@ class Assignment:
             return value
         kind, name, content = json.loads(node)
         is_equal = node == self._present.state.nodes.get(path) and value is not MISSING
+        old = value
         try:
             if kind == "opaque":
                 is_shared = is_borrowed and type_name(value) == name
@@ -78,6 +81,8 @@ class Assignment:
                     value = self._mutable(path, own, kind, name, content, is_equal)
         except Exception:
             self.lost.append(path)
+        if old is not MISSING and value is not old and not is_equal:
+            self.replaced.add(path.rpartition(SEPARATOR)[2].strip("[]"))
         self._restored[path] = value
         return value
 

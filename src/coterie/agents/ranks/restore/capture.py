@@ -160,7 +160,7 @@ class Capture:
             is_set = isinstance(value, set | frozenset)
             return "scalars", sorted(value, key=repr) if is_set else list(value)
         if len(value) > limits.num_objects or isinstance(value, set | frozenset):
-            return "opaque", len(value)
+            return "opaque", [len(value), _sampled_items(value)]
         keys = [self._key(key) for key in dict.keys(value)] if is_dict else range(len(value))
         for key, item in zip(keys, list(dict.values(value) if is_dict else value), strict=True):
             self._add(child(path, key), item, limits)
@@ -270,6 +270,18 @@ def _own_attributes(value: object) -> dict[str, Any]:
         return dict(object.__getattribute__(value, "__dict__"))
     except AttributeError:
         return {}
+
+
+def _sampled_items(container: Any) -> str:
+    """Return a digest of evenly spaced items. A set has another order in every process."""
+    items = dict.values(container) if isinstance(container, dict) else container
+    sample = itertools.islice(items, 0, None, len(container) // NUM_SAMPLED + 1)
+    visible = [
+        sampled_digest(each) if type(each) is Tensor else each
+        for each in (() if isinstance(container, set | frozenset) else sample)
+        if type(each) in (Tensor, *SCALARS) or issubclass(type(each), np.number)
+    ]
+    return hashlib.sha256(repr(visible).encode()).hexdigest()[:16]
 
 
 def _fingerprint(value: Any) -> Any:

@@ -19,7 +19,13 @@ from coterie.agents.ranks.contract import RankLink
 from coterie.agents.ranks.restore.assign import MISSING, Assignment
 from coterie.agents.ranks.restore.capture import TRAINED, Capture, State, digest_of, is_dense
 from coterie.agents.ranks.restore.generators import write_generator
-from coterie.agents.ranks.restore.loops import finished_loops, loop_indices, outermost_iterator
+from coterie.agents.ranks.restore.loops import (
+    finished_loops,
+    holds_results,
+    loop_indices,
+    outermost_iterator,
+    script_frames,
+)
 from coterie.agents.ranks.restore.observe import Batches, Training
 from coterie.agents.ranks.restore.peers import Peers
 from coterie.agents.ranks.restore.position import LoaderPass, Position, order_sources
@@ -222,7 +228,9 @@ class CatchUp:
             raise Diverged("it is in another loop than before")
         if source.first_digest != target.first_digest:
             self._link.warn(OTHER_DATA_WARNING)
-        lost = self.state.restore(self._saved)
+        lost, replaced = self.state.restore(self._saved)
+        if self.is_skipping and any(holds_results(each, replaced) for each in script_frames()):
+            raise Diverged("it trains within an expression such as `total += train()`")
         if lost and self.is_skipping:  # Repeated steps have rebuilt those values.
             names = [f"`{name}`" for name in lost[:MAX_NAMES]] + ["others"] * bool(lost[MAX_NAMES:])
             self._link.warn(LOST_WARNING.format(names=", ".join(names)))

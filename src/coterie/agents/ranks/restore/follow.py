@@ -59,6 +59,10 @@ FINISHED_WARNING = (
     "The script had already finished training, so its output was not shown again and its files "
     "are unchanged. Raise its number of epochs to train further."
 )
+NO_EPOCHS_WARNING = (
+    "Coterie cannot count the epochs of a script that takes no batches from a DataLoader. Limit "
+    "the run with `until.steps` or `until.minutes` instead."
+)
 OTHER_SCRIPT_ERROR = (
     "The checkpoint belongs to a script that trains with DistributedDataParallel on a DataLoader, "
     "but the restarted script did not. Resume with the same script, or start a new run."
@@ -162,6 +166,9 @@ class _Follower:
             self._give_up(NO_LOADER if self._peers else NO_WRAPPER)
         elif not training.source.is_even and any(map(has_used_join, training.wrappers())):
             self._give_up(UNEVEN)
+        is_first_step = training.position.num_steps == 1
+        if is_first_step and training.source is None and "epochs" in self._limits.until:
+            self._link.warn(NO_EPOCHS_WARNING)
         if time.monotonic() >= self._report_at_s:
             self._report()
 

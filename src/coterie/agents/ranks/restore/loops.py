@@ -5,13 +5,16 @@ from __future__ import annotations
 import dis
 import gc
 import inspect
-from collections.abc import Iterator
+import itertools
+from collections.abc import Collection, Iterator
 from types import CellType, FrameType, GeneratorType
 from typing import Any
 
 from coterie.agents.user_loop.script_variables import for_loops, is_own_frame
 
 MAX_WRAPPERS = 20
+_COLLECTING = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
+_STATEMENT_ENDS = ("STORE_", "POP_", "FOR_ITER", "RETURN_", "JUMP_BACKWARD")
 
 
 def script_frames() -> list[FrameType]:
@@ -65,6 +68,41 @@ def finished_loops() -> list[int]:
         )
         for frame in script_frames()
     ]
+
+
+def holds_results(frame: FrameType, replaced: Collection[str]) -> bool:
+    """Return whether an unfinished expression holds values that no assignment can reach.
+
+    In `total += train()`, Python has read `total` before the call. `replaced` has the names of the
+    variables, attributes and keys that have just been given other values.
+    """
+    instructions = list(dis.get_instructions(frame.f_code))
+    for each, jump in itertools.pairwise(instructions):
+        is_comprehension = each.opname in _COLLECTING and jump.opname == "JUMP_BACKWARD"
+        if is_comprehension and jump.argval <= frame.f_lasti < jump.offset:
+            return True
+    if frame.f_code.co_flags & inspect.CO_GENERATOR and count_generators(frame) is None:
+        return True  # as in `sum(train() for _ in epochs)`
+    if next_targets(frame):
+        return False
+    *earlier, call = (each for each in instructions if each.offset <= frame.f_lasti)
+    is_indexed = False  # A constant is a key only if an item is read after it.
+    for each in reversed(earlier):
+        is_indexed |= each.opname == "BINARY_SUBSCR" or each.argrepr == "[]"
+        if each.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and not is_indexed:
+            continue
+        names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        is_outside = "LOAD_" in each.opname and _start_of(each) < _start_of(call)
+        if is_outside and any(str(name) in replaced for name in names):
+            return True
+        if each.opname.startswith(_STATEMENT_ENDS):
+            break
+    return False
+
+
+def _start_of(instruction: dis.Instruction) -> tuple[int, int]:
+    place = instruction.positions or dis.Positions()
+    return place.lineno or 0, place.col_offset or 0
 
 
 def outermost_iterator(iterator: Iterator[Any], num_generators: int) -> Iterator[Any] | None:

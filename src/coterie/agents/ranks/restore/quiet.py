@@ -81,10 +81,10 @@ class QuietScript:
 
     def end_skipping(self) -> None:
         """Delete the results that the script has written while it had the wrong weights."""
-        for path, is_result in reversed(self._created.items()) if self._is_skipping else ():
+        for path, is_result in self._created.items() if self._is_skipping else ():
             if is_result and not any(p == path and not f.closed for f, p in self._files.items()):
-                with contextlib.suppress(OSError):
-                    (os.rmdir if os.path.isdir(path) else _remove)(path)
+                with contextlib.suppress(OSError):  # Folders stay, for the epochs to come.
+                    _remove(path)
         self._is_skipping = False
 
     def close(self) -> None:

@@ -32,8 +32,8 @@ class ScriptState:
         """Return what has changed since the start."""
         return Capture(self._roots(), self._start).changes()
 
-    def restore(self, saved: State) -> list[str]:
-        """Assign saved changes, and return the names of the values that cannot be restored."""
+    def restore(self, saved: State) -> tuple[list[str], set[str]]:
+        """Assign saved changes. Return the names of the lost values and of the replaced ones."""
         roots, scopes = self._roots(), self._scopes()
         assignment = Assignment(Capture(roots, self._start), saved, self._training.device)
         for scope, values in roots.items():
@@ -42,7 +42,7 @@ class ScriptState:
                 if value is not values.get(name, MISSING):
                     Variable(scopes[scope][0], name, scopes[scope][1]).assign(value)
         self._start.tensors.clear()
-        return sorted({_readable(path) for path in assignment.lost})
+        return sorted({_readable(path) for path in assignment.lost}), assignment.replaced
 
     def reset_numbers(self) -> None:
         """Give the script's numbers their first values, so that skipped epochs never stop early."""
