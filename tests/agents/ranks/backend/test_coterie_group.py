@@ -171,6 +171,7 @@ def test_a_mismatch_raises_on_every_rank_and_ever_after(connect, odd):
         for wait in (work.get_future().wait, work.wait, work.is_completed, group.barrier().wait):
             with pytest.raises(RuntimeError, match=r"called all_reduce\(float32\[4\], SUM\)"):
                 wait()
+        assert not isinstance(work.exception(), dist.DistError)
 
     on_all(connect("112"), run)
 

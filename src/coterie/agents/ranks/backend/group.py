@@ -218,7 +218,7 @@ class CoterieGroup(PrivateGroupMethods, dist.ProcessGroup):
             wait(calls, timeout.total_seconds() if timeout else session.timeout_s)
             if missing := [j for j, c in enumerate(calls, 1) if not c.done() or c.exception()]:
                 error = TimeoutError(f"the ranks {missing} did not arrive")
-                raise dist.DistBackendError(session.fail("monitored_barrier()", error))
+                raise session.fail("monitored_barrier()", error)
         self.barrier().wait()
 
     def send(self, tensors: Tensors, peer: int, tag: int = 0) -> Work:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import os
 import sys
@@ -47,7 +48,8 @@ class Session:
         self.collectives = Collectives(self._peers, [contact.host for contact in contacts])
         self.mailbox = Mailbox(self._peers)
         self.recorded: list[CoterieWork] | None = None  # collects new operations if it is a list
-        self._pid, self._failure = os.getpid(), ""
+        self._pid = os.getpid()
+        self._failure: Exception | None = None
         self._applied_timeout_s: float | None = None
         self._sends: set[Future[int]] = set()
         self._unfinished: dict[CoterieWork, Staging] = {}
@@ -94,12 +96,14 @@ class Session:
         transfer = self.mailbox.receive(peer, staging.write(tensor), tag)
         return self._work(f"recv(src={peer}, tag={tag})", transfer, staging, self.timeout_s)
 
-    def fail(self, call: str, error: Exception) -> str:
-        """Close the group, and return a message about its first failure."""
+    def fail(self, call: str, error: Exception) -> Exception:
+        """Close the group, and return an exception for its first failure."""
         remedy = next((text for kind, text in REMEDIES.items() if isinstance(error, kind)), "")
-        self._failure = self._failure or f"{call} failed: {error}. {remedy}".strip()
+        # The ranks are restarted after a DistError, which cannot cure a mistake of the script.
+        error_type = dist.DistBackendError if isinstance(error, OSError) else RuntimeError
+        self._failure = self._failure or error_type(f"{call} failed: {error}. {remedy}".strip())
         self._peers.close()
-        return self._failure
+        return copy.copy(self._failure)
 
     def close(self, aborts: bool = False) -> None:
         """Disconnect. Unless the script is failing, first finish what other ranks may wait for."""
@@ -110,7 +114,9 @@ class Session:
                 wait([self._peers.start(COLLECTIVE, lambda: None)])
                 wait(self._sends.copy(), self.timeout_s)
         finally:
-            self._failure = self._failure or "The process group was destroyed. Create a new one."
+            self._failure = self._failure or RuntimeError(
+                "The process group was destroyed. Create a new one."
+            )
             self._peers.close()
             self._peers.join()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import threading
 import weakref
 from collections.abc import Callable
@@ -25,7 +26,7 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
     Args:
         transfer: Completes when the results are in the staged vectors.
         staging: The tensors of the operation.
-        fail: Closes the group because of an error, and returns the message for the script.
+        fail: Closes the group because of an error, and returns the exception for the script.
         timeout_s: The default limit of `wait`, or None if the transfer limits itself.
     """
 
@@ -33,21 +34,22 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
         self,
         transfer: Future[Any],
         staging: Staging,
-        fail: Callable[[Exception], str],
+        fail: Callable[[Exception], Exception],
         timeout_s: float | None = None,
     ) -> None:
         dist.Work.__init__(self)
         self._staging, self._fail, self._timeout_s = staging, fail, timeout_s
         self._lock, self._done = threading.Lock(), threading.Event()
         self._sources: list[Any] = []  # the futures to complete
-        self._error, self._peer = "", -1
+        self._error: Exception | None = None
+        self._peer = -1
         # Keeping the transfer would form a cycle, and leave large tensors to the garbage collector.
         transfer.add_done_callback(self._complete)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for the results, or raise DistBackendError."""
+        """Wait for the results, or raise the error of the group."""
         if not self._done.wait(timeout.total_seconds() if timeout else self._timeout_s):
-            raise dist.DistBackendError(self._fail(TimeoutError("the time-out has passed")))
+            raise self._fail(TimeoutError("the time-out has passed"))
         if error := self.exception():
             raise error
         self._staging.write_back()
@@ -69,7 +71,7 @@ class CoterieWork(PrivateWorkMethods, dist.Work):
 
     def exception(self) -> Any:
         """Return the error of a failed operation, or None."""
-        return dist.DistBackendError(self._error) if self._error else None
+        return copy.copy(self._error)
 
     def result(self) -> list[Tensor]:
         """Wait for the outputs, and return them."""
