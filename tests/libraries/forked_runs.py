@@ -96,14 +96,14 @@ class Runs:
         plain, shared = (load_file(out / "model.safetensors") for out in (self.plain, self.shared))
         return max(float((plain[name] - shared[name]).abs().max()) for name in plain)
 
-    def compare(self, script: str, options: dict[str, Any], **group: int) -> None:
+    def compare(self, script: str, options: dict[str, Any], *flags: str, **group: int) -> None:
         """Assert that agents write the weights, checkpoints and logs of the plain script."""
         self.alone(script, options)
-        finished = self.together(script, options, **group)
+        finished = self.together(script, options, "--exact", *flags, **group)
         assert finished.code == 0, finished.err
         kills = options.get("kills", [])
         assert len([*self.desk.folder.glob("killed *")]) == len(kills)
-        assert any(len(event.get("leases", ())) > 1 for event in self.events())
+        assert any(len(e["shares"]) > 1 for e in self.events() if e["kind"] == "block")
         assert self.weight_difference() < 1e-5
         assert _checkpoint_files(self.shared) == _checkpoint_files(self.plain)
         keys = COMPARED if kills else (*COMPARED, "loss", "train_loss")

@@ -39,7 +39,9 @@ def test_accelerate_repeats_the_step_in_which_the_main_process_dies(runs: Runs, 
 
 @long
 def test_accelerate_agents_follow_one_plateau_schedule_and_warn_of_partial_metrics(runs: Runs):
-    runs.compare(ACCELERATE, {"plateau": True, "epochs": 3}, num_agents=2)
+    runs.compare(
+        ACCELERATE, {"plateau": True, "epochs": 3}, "--set", "loss_reduction=mean", num_agents=2
+    )
     assert "ReduceLROnPlateau receives a different value" in str(runs.events())
     assert "gathers or reduces at with_accelerate.py" in str(runs.events())
 
@@ -90,7 +92,8 @@ def test_a_learning_rate_that_only_the_main_process_changes_is_reported(runs: Ru
     ids=["classes", "weighted", "single", "grouped", "stream", "saving", "manual", "scaler"],
 )
 def test_the_result_equals_the_plain_one(runs: Runs, script: str, options: dict[str, Any]):
-    runs.compare(script, options)
+    # These runs would end before the check of their loss allows cuts.
+    runs.compare(script, options, "--set", "loss_reduction=mean")
 
 
 @long
