@@ -106,6 +106,8 @@ def measure(case: str, args: argparse.Namespace) -> Iterator[Row]:
     with TemporaryDirectory() as folder, testbed(hosts) as bed:
         if bed.reservations:
             raise SystemExit(f"Run this benchmark as root: {'; '.join(bed.reservations)}.")
+        for host in bed.hosts:
+            bed.favour(host)
         torchrun, coterie = sides = [Side(name, bed, Path(folder)) for name in SIDES]
         progress(f"Starting torchrun on {case} hosts.")
         start_torchrun(torchrun, args.turns, STEPS_PER_TURN[case])
