@@ -162,7 +162,7 @@ def test_trainer_takes_all_its_steps_with_local_steps(runs: Runs, kills: list[in
     ],
 )
 def test_unsupported_scripts_are_refused_before_a_step(runs: Runs, script, options, flag, message):
-    finished = runs.together(script, options, flag)
+    finished = runs.together(script, options, flag, "--set", "script_mode=shared-batches")
     assert finished.code != 0
     assert message in " ".join(f"{finished.err} {runs.events()}".split())
     assert "committed" not in {event["kind"] for event in runs.events()}
