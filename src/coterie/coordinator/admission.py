@@ -146,9 +146,17 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
     num_parameters = run.layout.size
     run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))
     run.outbox.log(events.ModelSignature(**ready.signature.model_dump()))
-    if run.job.script is not None:  # The adapter of a framework states the batch size itself.
-        size = "" if ready.counts_steps else f" The global batch size is {run.job.batch:,}."
-        run.outbox.log(events.ScriptMode(text=f"The script runs with shared batches.{size}"))
+    if run.job.script is not None:
+        run.outbox.log(events.ScriptMode(text=_describe_shared_batches(run, ready)))
+
+
+def _describe_shared_batches(run: Run, ready: messages.TaskReady) -> str:
+    text = "The script runs with shared batches."
+    if not ready.counts_steps:  # The adapter of a framework states the batch size itself.
+        text += f" The global batch size is {run.job.batch:,}."
+    if run.num_agents > 1:
+        text += " Training metrics that the script computes itself cover one agent's samples."
+    return text
 
 
 def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:

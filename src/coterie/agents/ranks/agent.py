@@ -39,7 +39,7 @@ from coterie.transport.data.address_store import AddressStoreServer
 
 POLL_S = 0.2
 REPEAT_S = 2.0  # between equal statuses
-MEASURE_S, BRIEF_MEASURE_S = 1.5, 0.1
+WARM_UP_S, TRIAL_S, NUM_TRIALS = 0.1, 0.8, 3
 GPU_CONTEXT_BYTES = 500_000_000  # of each process, which the allocator does not count
 
 
@@ -64,7 +64,9 @@ class RankHosting:
             speed = agents.speeds[names.index(name)]
         else:
             are_equal = self.device == "cpu" and self.staging_folder and not agents.remote
-            speed = measure_flops(self.device, BRIEF_MEASURE_S if are_equal else MEASURE_S)
+            speed = measure_flops(self.device, WARM_UP_S)
+            if not are_equal:  # The best trial is the least disturbed by other starting processes.
+                speed = max(measure_flops(self.device, TRIAL_S) for _ in range(NUM_TRIALS))
             speed /= 1 + self.rest_ratio
             release_freed_memory()
             empty_cache()
@@ -205,8 +207,9 @@ class RankAgent:
             case "relaunch" if rank == 0:  # It may be preparing files while the others wait.
                 self._relaunch = Relaunch(**fields)
                 self._client.send(self._relaunch)
-            case "error" if fields["fault"] == "script":
-                self._client.send(messages.DataWarning(text=shipped_code_advice(self._hosting.job)))
+            case "lacks_file" if advice := shipped_code_advice(self._hosting.job):
+                text = f"{self._hosting.hello.name}: {advice}"
+                self._client.send(messages.DataWarning(text=text))
             case "memory":
                 extra_bytes = 0 if self._hosting.device == "cpu" else GPU_CONTEXT_BYTES
                 num_bytes = fields["num_bytes"] + extra_bytes

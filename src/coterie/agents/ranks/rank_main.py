@@ -68,6 +68,8 @@ def main() -> None:
         raise
     except Exception as error:
         link.report("error", error=_with_remedy(error), fault=fault_of(error))
+        if isinstance(error, ImportError | FileNotFoundError):
+            link.report("lacks_file")
         if not isinstance(error, CoterieError) and fault_of(error) != "network":
             print(describe_error(error), file=sys.stderr)
         sys.exit(EXIT_FAILED)
