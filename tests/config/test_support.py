@@ -46,6 +46,7 @@ FEATURES = {
     "share_data": {"share_data": True},
     "backup_on": {"backup_on": "laptop"},
     "ranks": {"ranks": 2},
+    "script_mode": {"script_mode": "real-ranks"},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},
     "strategy": {"strategy": "all-reduce"},

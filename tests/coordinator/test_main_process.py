@@ -109,8 +109,7 @@ def test_the_first_script_that_fails_completes_the_output(start):
     ("own_agents", "is_exact", "matters", "outcome"),
     [
         ("ab", False, True, "restart"),
-        ("a", True, True, "failure"),
-        ("a", False, True, "note"),
+        ("a", True, True, "restart"),
         ("ab", True, False, "note"),
     ],
 )

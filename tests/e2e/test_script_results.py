@@ -87,3 +87,16 @@ def test_a_schedule_by_a_loop_index_survives_a_failure(desk):
     assert (end.code, end.answer["steps"]) == (0, 15), end.err
     assert (desk.folder / "killed").exists()
     assert end.err.count("moved by 1.2000") == 1
+
+
+@pytest.mark.long
+def test_a_joined_agent_starts_its_script_again_too(desk):
+    (desk.folder / "small.py").write_text(SETUP + COUNTS)
+    run = desk.start("run", *AGENTS, "--set", "agents.remote=1", "small.py")
+    endpoint = desk.await_event(lambda event: event["kind"] == "run")["endpoint"]
+    key = desk.runs / "small/join.key"
+    joined = desk.run("join", endpoint, "--key", key, "--name", "pi", "--threads", 1)
+    end = desk.finish(run)
+    assert (end.code, joined.code) == (0, 0), end.err + joined.err
+    assert joined.out.count("joined the run") == 2
+    assert end.err.count("moved by 1.2000") == 1

@@ -7,6 +7,7 @@ import pytest
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import script_job
 from coterie.launch.script_mode import pin_script_mode
+from tests.support.refusals import refusal
 
 SHARED = {"job": {"ranks": 3}}
 REAL = {**SHARED, "has_real_ranks": True}
@@ -36,7 +37,7 @@ def test_the_mode_and_the_world_size_are_pinned(meta, keys, mode, ranks):
     [
         (SHARED, {"script_mode": "real-ranks"}, "another mode"),
         (REAL, {"ranks": 2}, "state of 3 ranks"),
-        (REAL, {"strategy": "diloco(8)"}, "other than `all-reduce`"),
+        (REAL, {"strategy": "diloco(8)"}, refusal("real-ranks/strategy")),
     ],
 )
 def test_a_contradiction_is_refused(meta, keys, words):

@@ -107,6 +107,7 @@ def test_fit_resumes_from_a_checkpoint_that_agents_wrote(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        ("L.Fabric()", refusal("shared/fabric")),
         ("fit(strategy='fsdp')", "`Trainer(strategy=fsdp)`"),
         ("fit(strategy='deepspeed_stage_2')", refusal("shared/sharding")),
         ("model.automatic_optimization = False; fit()", refusal("shared/manual")),

@@ -46,7 +46,7 @@ class RecordingLink:
         self.record("stop", reason)
 
     def warn(self, text):
-        self.record("warning", text)
+        self.record("skipping" if text == catch_up.SKIPPING_WARNING else "warning", text)
 
 
 @dataclass

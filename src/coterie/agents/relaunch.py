@@ -61,8 +61,8 @@ class Relauncher:
         self.follow()
 
     def follow(self) -> None:
-        """Start again if the coordinator has ordered that."""
-        if self.client.stop_reason != Relaunch.STOP_REASON:
+        """Start again if the coordinator has ordered that, or falls back to a checkpoint."""
+        if self.client.stop_reason != Relaunch.STOP_REASON and not self.client.should_rejoin:
             return
         self.client.close()
         flush_open_files()

@@ -118,12 +118,8 @@ def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> 
     remedy = "To avoid this, count steps with `step += 1` instead of a `for` statement."
     if run.is_done or run.stop_reason or not run.speaks_for_all(name):
         return
-    # The run cannot start the script of a remote agent again.
-    if message.affects_training and not any(map(run.is_remote, run.membership.members)):
+    if message.affects_training:
         fall_back_to_checkpoint(run, f"{problem} All scripts restart to correct it. {remedy}")
-    if message.affects_training and run.job.exact:
-        run.fail(f"{problem} Continue from the last checkpoint with --resume. {remedy}")
-        return
     text = f"{problem} A schedule or a limit that uses this index is one step ahead. {remedy}"
     if text not in run.progress.script_notes:
         run.progress.script_notes.append(text)

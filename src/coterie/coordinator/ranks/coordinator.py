@@ -140,6 +140,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                     run.outbox.log(event)
             case messages.DataWarning():
                 run.say_once(events.RunWarning(text=message.text))
+                if run.is_resumed or run.num_attempts > 1:  # It may qualify the restored state.
+                    run.notes.append(message.text)
             case messages.LeaveRequest() if name not in self._leave_by_s:
                 is_needed = attempt and attempt.first_step_s is not None and name in attempt.ranks
                 can_save = bool(is_needed) and not run.progress.why_not_restorable

@@ -131,6 +131,7 @@ class ControlClient:
         self._shared_values: dict[str, str] = {}
         self._has_shared_value = threading.Condition()
         self.stop_reason = ""  # why this agent has to leave at once
+        self.should_rejoin = False  # whether it then has to join again
         self._is_closed = False
         self._newest_membership = (0, False)  # its version, and whether it was urgent
         self._was_accepted = False  # true after the first handshake, which proves the key
@@ -300,6 +301,7 @@ class ControlClient:
     def _put(self, message: Any) -> None:
         if isinstance(message, Stop) and message.at_once:
             with self._has_shared_value:
+                self.should_rejoin |= message.should_rejoin
                 self.stop_reason = message.reason
                 self._has_shared_value.notify_all()
         if not self.intercept(message):

@@ -124,6 +124,7 @@ def test_a_stopped_run_continues_within_an_epoch(tmp_path, plain, stopped, skips
     assert stopped.reports("stop") == ["steps 17 reached 17"]
     run = stopped.resumed(tmp_path / "run", skips=skips).succeed()
     assert not run.reports("warning")
+    assert bool(run.reports("skipping")) == run.skips
     assert_same_files(run.cwd, plain.cwd)
     assert printed(stopped, run) == printed(plain)
     assert run.reports("progress")[-1]["num_steps"] == 22

@@ -43,6 +43,10 @@ REPEATING_WARNING = (
     "showing their output. To restart faster, take the batches from one loader in a `for` "
     "statement, or let the script load its own checkpoint."
 )
+SKIPPING_WARNING = (
+    "The script passes over its finished epochs with its output hidden and its files protected. "
+    "Ignore any metrics that it sends to a tracker for those epochs."
+)
 LOST_WARNING = (
     "Coterie could not restore {names}. If training depends on these values, the result differs "
     "from that of an uninterrupted run. Keep such state in numbers, tensors, lists or dicts."
@@ -135,7 +139,9 @@ class CatchUp:
             return False
         is_long = self.record.training_s > MAX_REPEATED_S and self._position.num_steps > 1
         self.is_skipping = is_long and self._can_skip
-        if is_long and not self._can_skip:
+        if self.is_skipping:
+            self._link.warn(SKIPPING_WARNING)
+        elif is_long:
             self._link.warn(REPEATING_WARNING.format(num=self.num_steps))
         self.state = ScriptState(self._training, is_restoring=True)
         self._quiet.begin(self.beginning.unix_time_s, self.is_skipping)
