@@ -246,3 +246,17 @@ def test_ranks_that_cannot_skip_their_finished_steps_repeat_them():
     cluster.wait(4)
     assert (cluster.orders[HOME].attempt, cluster.orders[HOME].may_skip) == (2, False)
     assert cluster.orders[HOME].restore_files
+
+
+def test_the_summary_qualifies_a_restart_that_took_no_step():
+    cluster = Cluster()
+    cluster.save(10)
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(3)
+    cluster.send(HOME, messages.DataWarning(text="It loads its own checkpoint."))
+    cluster.report(HOME, exits={0: DONE})
+    cluster.report("pc", exits={1: DONE})
+    cluster.wait(1)
+    _, correction, age = cluster.run.summary().notes
+    assert correction == "It loads its own checkpoint."
+    assert "may be older" in age

@@ -22,8 +22,9 @@ from coterie.agents.user_loop.group_agent import GroupAgent
 
 Original = Callable[..., Any]
 DEVICES_WARNING = (
-    "The Trainer requests several devices. Each agent uses one device, and the DataLoader's batch "
-    "size is the global one. To keep the effective batch size, multiply it by their number."
+    "The Trainer requests several devices. With shared batches, each agent uses one device, and "
+    "the DataLoader's batch size is the global one. With --script-mode real-ranks, each device has "
+    "its own batch, as under torchrun."
 )
 SYNC_NORM_PROBLEM = (
     "With sync_batchnorm=True, BatchNorm still uses only the samples of each agent under Lightning."

@@ -34,6 +34,10 @@ REPEAT_S = 2.0  # between equal orders
 SETTLE_S = 1.0  # The cause of a failure may be reported this much later than its consequences.
 SILENCE_S = 10.0  # An agent is lost after this silence if ranks have failed, or are about to start.
 LEAVE_S = 20.0  # Schedulers usually allow 30 s between SIGTERM and SIGKILL.
+NO_STEP_NOTE = (
+    "The script took no new step after its last start. If it has loaded its own checkpoint, use "
+    "its own files, because the weights in the run folder may be older."
+)
 SCRIPT_ENDED = "the script ended"
 
 
@@ -229,6 +233,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self._handle_failure(attempt)
         elif len(attempt.exits) == run.job.num_ranks:
             run.has_begun = True
+            if attempt.first_step_s is None and (run.is_resumed or run.num_attempts > 1):
+                run.notes.append(NO_STEP_NOTE)
             self._end(SCRIPT_ENDED)
         elif self._should_stop:
             if attempt.first_step_s is None and attempt.orders:

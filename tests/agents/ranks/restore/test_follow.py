@@ -199,6 +199,26 @@ def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, 
     assert not run.reports("snapshot")[-1]["is_restorable"]
 
 
+@pytest.mark.parametrize("first_epoch", [2, 4])
+def test_a_script_s_own_checkpoint_decides_its_batches_and_final_weights(tmp_path, first_epoch):
+    loop = f"""
+if is_again := os.path.exists("../again"):
+    net.load_state_dict(torch.nn.Linear(3, 1).state_dict())
+for epoch in range({first_epoch} * is_again, 4):
+    loader.sampler.set_epoch(epoch)
+    for batch in loader:
+        train(batch)
+"""
+    script = write_script(tmp_path, loop)
+    first = Attempt(tmp_path / "first", script, until={"steps": 2}).succeed()
+    (tmp_path / "again").touch()
+    run = first.resumed(tmp_path / "run").succeed()
+    plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
+    assert_same_files(run.cwd, plain.cwd)
+    stored = load_file(run.newest / "model.safetensors")
+    torch.testing.assert_close(stored, dict(torch.load(plain.cwd / "result-0.pt")))
+
+
 def test_a_value_in_an_unfinished_expression_prevents_skipping(tmp_path):
     loop = "def epoch():\n n = 0\n for b in loader: train(b, n := n + 1)\n return n\n"
     script = write_script(tmp_path, f"{loop}total = 0\nfor _ in range(3): total += epoch()")

@@ -149,6 +149,8 @@ class CatchUp:
 
     def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
         """Give the pass of the saved position the order that it had."""
+        if self.state is None:  # The script may yet turn out to continue from its own checkpoint.
+            return
         if source.name == self._target.name and (order := self._target.order):
             generators, samplers = order_sources(loader)
             for name in generators.keys() & order["generators"].keys():

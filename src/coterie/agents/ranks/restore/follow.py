@@ -346,6 +346,7 @@ class _Follower:
             self._link.warn(FINISHED_WARNING)
         elif catch_up.state is None and catch_up.has_other_weights:
             self._link.warn(OWN_CHECKPOINT_WARNING)
+            self._save_end()
         else:
             cause = str(error) if isinstance(error, Diverged) else f"it raised {error!r}"
             raise catch_up.failure(cause if error else "it ended earlier") from error
