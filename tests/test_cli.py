@@ -196,7 +196,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "deploy": [],
         "place": ["cluster", "--json"],
         "run": [
-            *("words", *LEARN, "--ranks", "--resume", "--resume-from", "--alone"),
+            *("words", *LEARN, "--ranks", "--script-mode", "--resume", "--resume-from", "--alone"),
             *("--set", "--engine", "--runs", "--json"),
         ],
         "simulate": [
@@ -215,7 +215,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--runs", "--json", "--plain"),
         ],
         "up": [
-            *("path", "args", "--set", *LEARN, "--ranks", "--keys", "--continue"),
+            *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--keys", "--continue"),
             *("--wait", "--listen", "--ship", "--key-minutes"),
             *("--resume", "--resume-from", "--runs", "--json"),
         ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any
@@ -37,7 +38,9 @@ class HandshakeMonitor:
             | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
             | zmq.EVENT_HANDSHAKE_SUCCEEDED
             | zmq.EVENT_DISCONNECTED
-            | (zmq.EVENT_CONNECTED if on_connection else 0)
+            | (zmq.EVENT_CONNECTED if on_connection else 0),
+            # The default address contains a file descriptor, which a closed socket may have had.
+            f"inproc://monitor-{uuid.uuid4()}",
         )
         self._num_failures = 0  # in a row
 
