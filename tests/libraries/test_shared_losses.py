@@ -8,7 +8,14 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.agents.adapters.install import watch_imports
 from tests.support.losses import LOSSES, make_model, make_samples, with_labels
-from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, may_cut, weights_of
+from tests.support.shared_losses import (
+    NUM_SAMPLES,
+    STEP_SIZE,
+    assert_exact,
+    hardest,
+    may_cut,
+    weights_of,
+)
 
 accelerate = pytest.importorskip("accelerate", reason="make test-libraries installs it")
 lightning, transformers = pytest.importorskip("lightning"), pytest.importorskip("transformers")
@@ -91,6 +98,60 @@ def test_twenty_losses_are_exact(script, name, accumulate):
     x, y = make_samples(NUM_SAMPLES)
     loss, y = with_labels(name, y)
     assert_exact(partial(script, loss, TensorDataset(x, y), accumulate), may_cut(name, accumulate))
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+@pytest.mark.parametrize("script", [with_accelerate, with_lightning, with_trainer])
+def test_every_agent_has_the_plain_losses_and_buffers(script, accumulate, monkeypatch):
+    plain_model, samples = make_model, TensorDataset(*make_samples(NUM_SAMPLES))
+    monkeypatch.setitem(
+        globals(), "make_model", lambda: plain_model().insert(1, torch.nn.BatchNorm1d(5))
+    )
+    monkeypatch.setitem(globals(), "weights_of", torch.nn.Module.state_dict)
+
+    def train(me):
+        losses = []
+
+        def loss(outputs, targets, step):
+            losses.append(hardest(outputs, targets))
+            return losses[-1]
+
+        # Trainer's loss is also called to find out how it is normalised.
+        return script(loss, samples, accumulate, me), losses[-8 if script is with_trainer else 0 :]
+
+    assert_exact(train, may_cut=False)
+
+
+@pytest.mark.parametrize("loss", [hardest, torch.nn.functional.mse_loss])
+def test_lightning_logs_the_plain_metrics_of_an_epoch(loss):
+    class Module(lightning.LightningModule):
+        def training_step(self, batch):
+            value, log = (
+                loss(self.net(batch[0]), batch[1]),
+                partial(self.log, on_step=False, on_epoch=True),
+            )
+            is_filler = not self.trainer.strategy.fit.is_counted if self.is_shared else False
+            log("mean", value * torch.nan if is_filler else value)
+            log("max", 99.0 if is_filler else batch[1].max(), reduce_fx="max")
+            log("sum", float(len(batch[0])), reduce_fx="sum")
+            return value
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), RATE)
+
+    def train(me):
+        module = Module()
+        module.net, module.is_shared = make_model(), me is not None
+        off = dict.fromkeys(
+            ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
+        )
+        trainer = lightning.Trainer(
+            accelerator="cpu", max_epochs=1, accumulate_grad_batches=3, **off
+        )
+        trainer.fit(module, DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE // 3))
+        return trainer.callback_metrics
+
+    assert_exact(train, may_cut=loss is not hardest)
 
 
 def make_language_model():

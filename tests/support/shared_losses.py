@@ -24,6 +24,11 @@ def weights_of(model):
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
+def hardest(outputs, targets):
+    """Return a loss that fails on fewer than three samples."""
+    return (outputs - targets).square().mean(1).topk(3).values.mean()
+
+
 def run_shared(train, **settings):
     """Run one epoch of `train(me)`. Return the agents, and the block of the last step."""
     run, blocks = Run(make_job(**SCRIPT_JOB), 2, None), {}
@@ -44,6 +49,9 @@ def run_shared(train, **settings):
                 note_division(run, message)
 
         def execute(self, effect):
+            if isinstance(effect, effects.ShareValue) and "epoch metrics" in effect.key:
+                texts = self.gather(torch.tensor([*effect.value.encode()]))
+                return f"[{','.join(bytes(text.tolist()).decode() for text in texts)}]"
             if isinstance(effect, effects.ShareValue):
                 return f"[{effect.value}]" if effect.key.startswith("collect") else effect.value
             result = super().execute(effect)

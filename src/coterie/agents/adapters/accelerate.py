@@ -24,6 +24,7 @@ from coterie.agents.adapters.accelerate_training import (
 from coterie.agents.adapters.patching import AdaptedScript, RealRanksNeeded
 from coterie.agents.adapters.refusals import real_ranks_needed
 from coterie.agents.adapters.unsupported import script_place
+from coterie.agents.user_loop.schedules import PLATEAU_WARNING
 
 Original = Callable[..., Any]
 STEP_FILE = "coterie_step.json"  # in a checkpoint, for a restarted script that loads a later one
@@ -36,10 +37,6 @@ PARTIAL_METRIC_WARNING = (
 LATE_LOAD_ERROR = (
     "The script calls accelerator.load_state after it has taken a training batch, when the agents "
     "have already agreed on their weights and sample order."
-)
-PLATEAU_WARNING = (
-    "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
-    "agent's value, and the schedule may differ from that of one machine. Pass a validation metric."
 )
 
 

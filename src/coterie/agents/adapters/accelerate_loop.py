@@ -1,7 +1,7 @@
 """Feeds a hand-written Accelerate loop with this agent's part of each batch.
 
 The loop runs once for every batch on every agent, so that its counters stay right. Where the agent
-has no part, it gets two samples, and the backward pass is left out.
+has no part, it gets the whole batch or filler, and the backward pass is left out.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from coterie.agents.adapters.script_batches import Items, ScriptBatches
 from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.adapters.unsupported import script_frames
 from coterie.agents.user_loop.group_agent import GroupAgent
-from coterie.agents.user_loop.micro_batches import NUM_FILLER
 from coterie.agents.user_loop.proxies import gradient_versions
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.tasks.samples import to_device
@@ -140,7 +139,7 @@ class AccelerateLoop(AcceleratedTraining):
             self.steps.begin_step()
         for group in groups:
             for part in self.steps.divide(group):
-                if part.own:
+                if part.own or part.is_mirrored:
                     self.steps.watch(part, data := to_device(part.data, self.accelerator.device))
                     loss = self._model_loss.compute(data)
                     self.steps.backward(part, loss, self._run_backward)
@@ -189,11 +188,12 @@ class AccelerateLoop(AcceleratedTraining):
         for number, part in enumerate(parts, 1):
             self.part, self._num_due, self._is_trained = part, len(parts) - number, False
             loader.end_of_dataloader = is_last_group and not self._num_due
-            self.has_partial_batches |= len(part.own) < len(part.batch) and self.steps.is_open
+            is_partial = len(part.own) < len(part.batch) and not part.is_mirrored
+            self.has_partial_batches |= is_partial and self.steps.is_open
             data, self._saved_buffers = part.data, []
-            if not part.own:
-                data = self.steps.part(part.batch, part.batch[:NUM_FILLER]).data
-                if self.steps.has_batch_norm:
+            if not (part.own or part.is_mirrored):
+                data = self.steps.filler(part.batch)
+                if self.steps.has_batch_norm or self.steps.loop.mirrors:
                     self._saved_buffers = [(b, b.clone()) for b in self.steps.loop.model.buffers()]
             data = copy.copy(data) if device is None else to_device(copy.copy(data), device)
             self._model_loss.watch(data)

@@ -14,7 +14,11 @@ from types import ModuleType
 from typing import Any
 
 from coterie.agents.adapters.lightning_fit import LightningFit
-from coterie.agents.adapters.lightning_internals import keep_csv_rows, prepare_data_in_turns
+from coterie.agents.adapters.lightning_internals import (
+    keep_csv_rows,
+    keeping_total,
+    prepare_data_in_turns,
+)
 from coterie.agents.adapters.lightning_strategy import FitHooks, SharedStrategy, TrainingLoader
 from coterie.agents.adapters.patching import AdaptedScript, Library
 from coterie.agents.adapters.refusals import real_ranks_needed
@@ -111,11 +115,11 @@ def _log(
     fit = script.state(LightningFit)
     if fit.is_repeating:
         return
-    if fit.has_filler and fit.trainer.training:
-        options["batch_size"] = 0
-        reduction = options.get("reduce_fx")
-        value = 0.0 if getattr(reduction, "__name__", reduction) == "sum" else value
-    log(module, name, value, *args, **options)
+    if fit.is_counted or not fit.trainer.training:
+        log(module, name, value, *args, **options)
+        return
+    with keeping_total(fit.trainer, name):
+        log(module, name, value, *args, **options | {"batch_size": 0})
 
 
 def _step_scheduler(

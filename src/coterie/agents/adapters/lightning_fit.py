@@ -12,7 +12,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coterie.agents.adapters.lightning_internals import (
-    keeping_statistics,
+    clear_epoch_sums,
+    keeping_buffers,
+    keeping_metrics,
     share_log_version,
     transfer_batch,
 )
@@ -22,7 +24,6 @@ from coterie.agents.adapters.script_batches import ScriptBatches
 from coterie.agents.adapters.shared_steps import SharedSteps
 from coterie.agents.adapters.step_gradient import Part
 from coterie.agents.user_loop.group_agent import GroupAgent
-from coterie.agents.user_loop.micro_batches import NUM_FILLER
 from coterie.agents.user_loop.proxies import OptimizerProxy
 
 T = TypeVar("T")
@@ -44,8 +45,9 @@ class _GradientOnly(OptimizerProxy):
 class LightningFit:
     """The training of a Lightning script.
 
-    An agent without samples of a batch receives a small filler batch that does not count, so that
-    every hook runs on every agent.
+    An agent without samples of a batch receives the whole batch or filler, so that every hook runs
+    on every agent. Each agent's metrics cover all batches until the first step of an epoch that is
+    not mirrored. From then on they cover its own samples, and are added up after the epoch.
     """
 
     me: GroupAgent
@@ -57,9 +59,11 @@ class LightningFit:
         self.part: Part | None = None  # of the current batch
         self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
         self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
+        self.num_mirrored: int | None = 0  # steps of this epoch, or None after any other step
         self._parts: list[Part] = []
         self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
         self._filler_output: Any = None
+        self._missed_data: Any = None  # stands for all batches of an epoch that were missed
         self._loader: DataLoader[Any] | None = None
         self._step_numbers: Numbers = []  # before the first `training_step` of this step
         self.may_stop_alone = False  # whether the script sets `trainer.should_stop` itself
@@ -112,9 +116,18 @@ class LightningFit:
     # -- batches ----------------------------------------------------------------------------------
 
     @property
-    def has_filler(self) -> bool:
-        """Whether the current batch does not count."""
-        return self.part is not None and not self.part.own
+    def is_counted(self) -> bool:
+        """Whether the current batch belongs in this agent's metrics of the epoch."""
+        if self.part is None or self.part.own:
+            return True
+        return self.part.is_mirrored and self.num_mirrored is not None
+
+    def _count_step(self) -> None:
+        if self.steps.share is None or self.num_mirrored is None:
+            return
+        if self.num_mirrored and not (self.steps.mirrors or self.is_first):
+            clear_epoch_sums(self.trainer)  # The first agent has counted the same batches.
+        self.num_mirrored = self.num_mirrored + 1 if self.steps.mirrors else None
 
     def epoch(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield this agent's part of each batch."""
@@ -135,7 +148,12 @@ class LightningFit:
         self.part = part
         if self._edits_batches:
             self.steps.watch(part, part.data)
-        return part.data if part.own else self.steps.batches.fetch(part.batch[:NUM_FILLER])
+        return part.data if part.own or part.is_mirrored else self._filler(part)
+
+    def _filler(self, part: Part) -> Any:
+        if self.is_current or self._edits_batches or self._missed_data is None:
+            self._missed_data = self.steps.filler(part.batch)
+        return self._missed_data
 
     @cached_property
     def _edits_batches(self) -> bool:
@@ -149,7 +167,7 @@ class LightningFit:
         )
 
     def _begin_epoch(self, loader: DataLoader[Any]) -> None:
-        self._filler_output = None
+        self._filler_output, self._missed_data, self.num_mirrored = None, None, 0
         if not self.has_begun:
             self._join(loader)
         else:
@@ -177,6 +195,7 @@ class LightningFit:
         self._began_behind = self.steps.is_behind
         is_open = self.steps.begin_step()
         self._follow_run()
+        self._count_step()
         return is_open
 
     def _follow_run(self) -> None:
@@ -194,12 +213,16 @@ class LightningFit:
         if not self._arguments:
             self._step_numbers = self._progress.numbers()
         self._arguments.append(arguments)
-        if not self.has_filler:
+        module = self.trainer.lightning_module
+        if self.part is None or self.part.own or self.part.is_mirrored:
             if self.part is not None and not self._edits_batches:
                 self.steps.watch(self.part, batch)
-            return run(batch, *arguments)
+            if self.is_counted and not self.is_repeating:
+                return run(batch, *arguments)
+            with keeping_metrics(module):
+                return run(batch, *arguments)
         if self.is_current or self._filler_output is None:
-            with keeping_statistics(self.trainer.lightning_module):
+            with keeping_buffers(module), keeping_metrics(module):
                 self._filler_output = run(batch, *arguments)
         return self._filler_output
 

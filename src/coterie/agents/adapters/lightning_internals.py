@@ -57,14 +57,34 @@ def transfer_batch(trainer: Any, batch: Any) -> Any:
 
 
 @contextmanager
-def keeping_statistics(model: nn.Module) -> Iterator[None]:
-    """Undo changes to a model's buffers and to the states of its torchmetrics."""
+def keeping_buffers(model: nn.Module) -> Iterator[None]:
+    """Undo changes to a model's buffers."""
     buffers = [buffer.clone() for buffer in model.buffers()]
+    yield
+    restore_buffers(model, buffers)
+
+
+@contextmanager
+def keeping_total(trainer: Any, name: str) -> Iterator[None]:
+    """Undo changes to the epoch's total of a logged value. A weight of 0 would let NaN through."""
+
+    def entries() -> dict[str, Any]:
+        named = ((key, each) for key, each in _logged(trainer).items() if each.meta.name == name)
+        return {key: each for key, each in named if each.meta.on_epoch and each.is_tensor}
+
+    before = {key: each.value.clone() for key, each in entries().items()}
+    yield
+    for key, each in entries().items():
+        each.value = before.get(key, each._defaults["value"]).to(each.value, copy=True)
+
+
+@contextmanager
+def keeping_metrics(model: nn.Module) -> Iterator[None]:
+    """Undo changes to the states of a model's torchmetrics."""
     metrics: list[Any] = [each for each in model.modules() if hasattr(each, "metric_state")]
     states = [(each, name, value) for each in metrics for name, value in each.metric_state.items()]
     copies = [v.clone() if isinstance(v, Tensor) else copy.copy(v) for _, _, v in states]
     yield
-    restore_buffers(model, buffers)
     for (metric, name, _), value in zip(states, copies, strict=True):
         if isinstance(value, Tensor) or value:  # an empty list cannot be computed
             setattr(metric, name, value)
@@ -98,6 +118,13 @@ def combine_epoch_metrics(trainer: Any, collect: Collect) -> bool:
     for each in _logged(trainer).values():
         each._computed = None
     return bool(totals)
+
+
+def clear_epoch_sums(trainer: Any) -> None:
+    """Set the totals that `combine_epoch_metrics` adds up to zero."""
+    for _, owner, name, reduce in _totals(trainer):
+        if reduce is torch.sum:
+            setattr(owner, name, torch.zeros_like(getattr(owner, name)))
 
 
 def _totals(trainer: Any) -> Iterator[tuple[str, Any, str, Callable[[Tensor, int], Tensor]]]:

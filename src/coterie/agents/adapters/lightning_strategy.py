@@ -157,14 +157,20 @@ class FitHooks:
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         self.fit.part = None
-        has_metrics = combine_epoch_metrics(trainer, partial(self.fit.collect, "epoch metrics"))
-        if has_metrics and len(self.fit.epoch_groups) > 1:
+        has_metrics = combine_epoch_metrics(trainer, self._collect_totals)
+        if has_metrics and len(self.fit.epoch_groups) > 1 and self.fit.num_mirrored is None:
             self.fit.me.warn(
                 f"The agents changed during epoch {trainer.current_epoch}, so the training metrics "
                 "that are logged for that epoch lack the samples of any agent that left."
             )
         self.fit.epoch_groups.clear()
         self._find_first()
+
+    def _collect_totals(self, totals: Any) -> list[Any]:
+        """Return all agents' totals, or the most complete ones if each has counted every batch."""
+        parts = self.fit.collect("epoch metrics", (self.fit.num_mirrored, totals))
+        separate = [values for num_mirrored, values in parts if num_mirrored is None]
+        return separate or [max(parts, key=lambda part: part[0] or 0, default=(0, totals))[1]]
 
     def on_validation_batch_start(
         self, trainer: Any, module: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0

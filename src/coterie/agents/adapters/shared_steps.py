@@ -26,6 +26,7 @@ from coterie.agents.adapters.step_gradient import Part, StepGradient
 from coterie.agents.adapters.step_shares import RoundSteps, Share
 from coterie.agents.user_loop.group_agent import GroupAgent
 from coterie.agents.user_loop.loss_check import LossCheck
+from coterie.agents.user_loop.micro_batches import NUM_FILLER
 from coterie.agents.user_loop.script_calls import wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes
 from coterie.agents.user_loop.wrappers import PreparedObjects
@@ -122,14 +123,27 @@ class SharedSteps:
         self.share = share if number == self.number else None
         self.is_open = is_past or not self.loop.is_over
         self.loop.is_computing = self.share is not None
+        if self.share is not None:
+            self.loop.rewind_buffers(self.number)
         self.gradient.begin(self.share or Share())
         return self.is_open
 
-    def divide(self, batches: list[Items]) -> list[Part]:
+    @property
+    def mirrors(self) -> bool:
+        """Whether the script runs the forward passes of all batches of the open step."""
+        return self.share is not None and self.loop.mirrors
+
+    def divide(self, batches: list[Items], may_mirror: bool = True) -> list[Part]:
         """Add batches to the open step, and fetch this agent's part of each."""
         self._check_order_and_rates()
         self.gradient.add_batches(len(batches), self.loop.gradients)
         owned, upcoming = self._own(batches), self._own(self.batches.peek(self._accumulate))
+        if may_mirror and self.mirrors:
+            self.batches.expected = [*batches, *self.batches.peek(self._accumulate)]
+            return [
+                Part(batch, own, self.batches.fetch([*batch]), is_mirrored=not own)
+                for batch, own in zip(batches, owned, strict=True)
+            ]
         self.batches.expected = [own for own in (*owned, *upcoming) if own]
         return [self.part(batch, own) for batch, own in zip(batches, owned, strict=True)]
 
@@ -138,6 +152,12 @@ class SharedSteps:
         num_copies = 2 if self.has_batch_norm and len(own) == 1 < len(batch) else 1
         data = self.batches.fetch([*own] * num_copies) if own else None
         return Part(batch, own, data, num_copies)
+
+    def filler(self, batch: Items) -> Any:
+        """Fetch samples that do not count. A loss that must not be cut may need the whole batch."""
+        loop = self.loop
+        is_whole = loop.needs_whole_filler if loop.is_over else loop.mirrors
+        return self.part(batch, batch if is_whole else batch[:NUM_FILLER]).data
 
     def _fetch_here(self, items: Items) -> Any:
         return self.batches.fetch_here(items)  # Lightning may replace the loader

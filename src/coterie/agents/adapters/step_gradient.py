@@ -34,6 +34,7 @@ class Part:
     own: Items
     data: Any = None  # the collated samples, which are repeated if BatchNorm needs two
     num_copies: int = 1
+    is_mirrored: bool = False  # whether `data` is the whole batch on which another agent trains
 
 
 @dataclass(frozen=True)

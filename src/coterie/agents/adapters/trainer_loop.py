@@ -157,9 +157,11 @@ class TrainerLoop(AcceleratedTraining):
         return self._divide()
 
     def training_step(self, train: Original, model: Any, inputs: Any, num_items: Any) -> Any:
-        """Train on a part, or return at once if this agent has no samples of the batch."""
+        """Train on a part, or return a loss of 0 if this agent has no samples of the batch."""
         self.part = self._parts.popleft()
-        if self.part.own:
+        if self.part.is_mirrored:
+            train(model, self.part.data, num_items)
+        elif self.part.own:
             self.steps.watch(self.part, inputs)
             return train(model, inputs, num_items)
         model.train()
@@ -205,7 +207,8 @@ class TrainerLoop(AcceleratedTraining):
         self._losses.logged_step = step
 
     def _divide(self) -> tuple[list[Any], Any]:
-        parts = self.steps.divide(self._batches)
+        # Trainer logs the losses of all agents, so only running statistics need every batch.
+        parts = self.steps.divide(self._batches, may_mirror=self.steps.has_batch_norm)
         samples, num_items = self._with_targets([part for part in parts if part.own])
         share, has_problem = self.steps.share, bool(self.steps.check.problem)
         keeps_whole = share is not None and share.keeps_whole

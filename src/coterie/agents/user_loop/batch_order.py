@@ -187,9 +187,9 @@ class BatchOrder:
         epoch = max(0, self._draws.latest_epoch) if self._draws else 0
         return (self.batch(epoch, number) for number in range(self.num_batches))
 
-    def filler(self) -> Sequence[int]:
-        """Return a few samples that can be collated, for a batch that does not count."""
-        return next(self.latest_batches())[:NUM_FILLER]
+    def filler(self, is_whole: bool = False) -> Sequence[int]:
+        """Return samples that can be collated, for a batch that does not count."""
+        return next(self.latest_batches())[: None if is_whole else NUM_FILLER]
 
     def begin_epoch(self, epoch: int) -> None:
         """Note that the script begins to iterate over this epoch."""
@@ -240,20 +240,29 @@ class BatchOrder:
                 micro_batches[at] = MicroBatch(part * copies, copies, scale)
         return StepBatches(tuple(micro_batches), number, num_samples / self._step_size(number))
 
-    def whole_step(self, epoch: int, positions: Sequence[int], is_padded: bool) -> StepBatches:
-        """Return the whole micro-batches at consecutive positions, and filler for the others.
+    def whole_step(
+        self, epoch: int, positions: Sequence[int], number: int, is_padded: bool, mirrors: bool
+    ) -> StepBatches:
+        """Return the whole micro-batches at consecutive positions, or step `number` without any.
 
-        With `is_padded`, filler also completes the short last step of an epoch.
+        The other micro-batches are mirrored, or replaced by filler. With `is_padded`, filler also
+        completes the short last step of an epoch.
         """
-        number, start = divmod(positions[0], self.batch_size * self._accumulate)
+        grid = self.batch_size * self._accumulate
+        number, start = divmod(positions[0], grid) if positions else (number, 0)
         batches, size = self._step_batches(epoch, number), self._step_size(number)
         num_samples = sum(map(len, batches))
-        filler = MicroBatch(batches[0][:NUM_FILLER], scale=0.0)
+        filler = MicroBatch(batches[0][: None if mirrors else NUM_FILLER], scale=0.0)
         parts = [filler] * (self._accumulate if is_padded else len(batches))
+        if mirrors:
+            parts[: len(batches)] = [MicroBatch([*b], scale=0.0, is_mirrored=True) for b in batches]
         for at in whole_batches(start, start + len(positions), size, len(batches)):
             scale = 1.0 if self.is_regular else num_samples / len(batches) / len(batches[at])
             parts[at] = MicroBatch(list(batches[at]), scale=scale)
-        return StepBatches(tuple(parts), number, num_samples / size, is_whole=True)
+        num_padded = len(parts) - len(batches) if mirrors else 0
+        return StepBatches(
+            tuple(parts), number, num_samples / size, is_whole=True, num_padded=num_padded
+        )
 
     def _step_batches(self, epoch: int, step: int) -> list[Sequence[int]]:
         numbers = range(step * self._accumulate, self.num_batches)[: self._accumulate]

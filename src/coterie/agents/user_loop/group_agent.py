@@ -494,6 +494,7 @@ class GroupAgent(ScriptAgent):
             self._loop,
             lambda key, value: self.agree_on(f"schedule {number}.{key}", value),
             self._steps_per_epoch,
+            self.warn,
         )
         self._schedules.parts.append(shared)
         return shared

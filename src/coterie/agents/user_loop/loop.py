@@ -124,6 +124,17 @@ class ScriptLoop(StepSupply):
         return self.loss_check.first_division if self.loss_check else None
 
     @property
+    def mirrors(self) -> bool:
+        if not (self.keeps_whole and self.loss_check):
+            return False
+        return self.loss_check.settings.is_exact or self.loss_check.settings.reduction == "other"
+
+    @property
+    def needs_whole_filler(self) -> bool:
+        division = self.first_division  # A returning script has not yet been told about cuts.
+        return self.mirrors or (division is not None and division.cuts in ("untested", "never"))
+
+    @property
     def has_clips(self) -> bool:
         """Whether the next gradient will be clipped."""
         return bool(self._clips) or math.isfinite(self.max_norm)
@@ -264,14 +275,14 @@ class ScriptLoop(StepSupply):
             )
 
     @contextmanager
-    def backward(self, loss: Tensor) -> Iterator[None]:
-        """Attribute a backward pass to the current batch."""
+    def backward(self, loss: Tensor) -> Iterator[bool]:
+        """Attribute a backward pass to the current batch, and yield whether it was replaced."""
         step = self.open_step
         is_unclear = self._prefetch or self.is_reading or (step and step.has_queued)
         if self.pace is Pace.UNKNOWN and is_unclear:
             self.tracer.trace(loss)
         if step is None:
-            yield
+            yield False
             return
         reduction = self._check_loss(step, loss) if step.current.scale else "auto"
         if not step.current.scale and step.weight:
@@ -284,7 +295,8 @@ class ScriptLoop(StepSupply):
             if step.batches.is_whole and not step.is_summed and len(step.parts) < self.accumulate:
                 factor = self.accumulate / len(step.parts)  # which the script has divided by
                 stack.enter_context(SummedLosses("sum").scaled(loss, 1, factor))
-            yield
+            has_exchange = self.order is not None and self.order.has_coupled_samples
+            yield not has_exchange and step.replace_backward(loss)
         step.num_backward += 1
         if step.has_queued:
             self._clips = []
@@ -323,7 +335,7 @@ class ScriptLoop(StepSupply):
             return
         if is_linked := self._has_linked_batches(step):
             check.note_linked_batches(step.is_weight_declared)
-        # Where a loss may be cut, that is better than whole micro-batches, which need filler.
+        # Where a loss may be cut, that is better than whole micro-batches, which are mirrored.
         num_parts = self.accumulate if check.problem and not is_linked else 1
         check.end_step(num_parts, self._cuts(step))
 
@@ -396,6 +408,7 @@ class ScriptLoop(StepSupply):
         """Submit the gradient once all batches of a step were trained, and wait for the step."""
         if (step := self.begin_step_call()) is None:
             return
+        step.drop_padding()
         num_parts = len(step.parts)
         if step.is_all_given and step.has_queued and step.num_backward != num_parts:
             is_untraced = self.pace is Pace.UNKNOWN and self.tracer.lag is None
@@ -469,6 +482,7 @@ class ScriptLoop(StepSupply):
         if self.open_step is None:
             number = self._step_number(request)
             self.open_step = self._new_step(request.data_epoch, request.positions, number)
+            self.rewind_buffers((request.data_epoch, number))
             self.seen_loss.clear()
         self.num_batches += 1
         indices = self.open_step.give()
@@ -515,6 +529,7 @@ class ScriptLoop(StepSupply):
         self.num_epochs = max(self.num_epochs, request.data_epoch + 1)
         self.open_step, self._clips = step, []
         self.seen_loss.clear()
+        self.rewind_buffers((request.data_epoch, self._step_number(request)))
         if not request.positions:
             step.parts = tuple(replace(part, scale=0.0) for part in step.parts)
         step.advance()

@@ -203,8 +203,6 @@ class LossCheck:
             remedies.append("convert the model to SyncBatchNorm")
         agents = f"At most {num_parts} agents" if num_parts > 1 else "Only one agent"
         limit = f"{agents} can work on a step."
-        if self._norms and num_parts > 1:
-            limit += " They average BatchNorm's running statistics, unlike a single machine."
         return WHOLE_WARNING.format(
             problem=self.problem, limit=limit, remedies=", or ".join(remedies)
         )

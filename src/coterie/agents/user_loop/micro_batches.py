@@ -21,6 +21,7 @@ class MicroBatch:
     indices: Sequence[int]
     copies: int = 1  # how often each of these samples occurs in the step
     scale: float = 1.0  # the weight of a sample, which is 0 for filler
+    is_mirrored: bool = False  # whether it is the whole batch on which another agent trains
 
     @property
     def weight(self) -> float:
@@ -36,6 +37,7 @@ class StepBatches:
     number: int | None = None  # of the step within its epoch, if known
     samples_per_position: float = 1.0
     is_whole: bool = False  # whether no agent has cut a micro-batch
+    num_padded: int = 0  # filler at the end, which a loop receives only if it has not yet stepped
 
 
 def whole_batches(start: int, stop: int, total: int, num_batches: int) -> list[int]:

@@ -13,6 +13,7 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor, nn
 
+from coterie.agents.user_loop.autograd_graph import walk
 from coterie.agents.user_loop.micro_batches import (
     MIN_WEIGHT,
     MicroBatch,
@@ -100,6 +101,26 @@ class OpenStep:
             self._set_weight(self._inferred[self.num_begun])
         self._versions = gradient_versions(self._parameters)
 
+    def drop_padding(self) -> None:
+        """Do without the filler at the end if the script has received all other batches."""
+        if not self.has_queued and self.num_given >= len(self.parts) - self.batches.num_padded:
+            self.num_given = len(self.parts)
+
+    def replace_backward(self, loss: Tensor) -> bool:
+        """Add zero gradients for a mirrored batch. Return False if its backward pass has to run.
+
+        It has to unless it reaches exactly the parameters, since a script may read any gradient.
+        """
+        if not self.current.is_mirrored:
+            return False
+        trained = [p for p in self._parameters if p.requires_grad]
+        leaves = {id(node.variable) for node in walk(loss.grad_fn) if hasattr(node, "variable")}
+        is_sparse = any(getattr(each, "sparse", None) is True for each in self._model.modules())
+        if is_sparse or leaves != set(map(id, trained)):
+            return False
+        torch.autograd.backward(trained, [p.new_zeros(()).expand_as(p) for p in trained])
+        return True
+
     def merge(self) -> bool:
         """Attribute the gradient to all batches alike, and return whether that is exact."""
         weights = [each / self.current.copies for each in self._stated] or [
@@ -153,8 +174,9 @@ class OpenStep:
             if parameter.requires_grad:
                 hook = parameter.register_hook(_zeros)  # type: ignore[no-untyped-call]
                 self._muted.callback(hook.remove)
-        saved_buffers = [buffer.clone() for buffer in self._model.buffers()]
-        self._muted.callback(restore_buffers, self._model, saved_buffers)
+        if not self.current.is_mirrored:
+            saved_buffers = [buffer.clone() for buffer in self._model.buffers()]
+            self._muted.callback(restore_buffers, self._model, saved_buffers)
 
 
 @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]

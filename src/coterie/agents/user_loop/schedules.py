@@ -18,6 +18,12 @@ from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.errors import JobError
 
 Agree = Callable[[str, Any], Any]  # the first agent's value under a key, given one's own
+PLATEAU_WARNING = (
+    "ReduceLROnPlateau receives a different value on each agent, so all agents use the first "
+    "agent's value, and the schedule may differ from that of one machine. Pass a validation "
+    "metric, or run with --exact and `--set loss_reduction=other`, so that each agent sees every "
+    "training loss."
+)
 
 
 def find_schedulers(
@@ -69,8 +75,9 @@ class SharedScheduler:
         loop: ScriptLoop,
         agree: Agree = lambda key, value: value,
         steps_per_epoch: int = 1,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.inner, self._loop = inner, loop
+        self.inner, self._loop, self._warn = inner, loop, warn
         self._agree, self._steps_per_epoch = agree, steps_per_epoch
         self._step_inner = partial(type(inner).step, inner)
         self._every, self._num_steps, self._num_epochs = "", 0, 0
@@ -125,7 +132,15 @@ class SharedScheduler:
     def _end_epoch(self, num_epochs: int, value: Any) -> None:
         self._takes_value |= value is not None
         if self._takes_value and not self._loop.is_over:
-            value = self._agree(str(num_epochs), value)
+            own, value = value, self._agree(str(num_epochs), value)
+            is_metric = isinstance(self.inner, ReduceLROnPlateau) and not self._loop.is_behind
+            if (
+                is_metric
+                and own is not None
+                and value is not None
+                and not math.isclose(own, value, rel_tol=1e-4)
+            ):
+                self._warn(PLATEAU_WARNING)
         self._advance(value)
         self._num_epochs = num_epochs
 

@@ -112,7 +112,10 @@ class SeenLoss:
 
 
 def wrap_backward(around_backward: AroundBackward) -> None:
-    """Run this thread's backward passes inside `around_backward(loss)` from now on."""
+    """Run this thread's backward passes inside `around_backward(loss)` from now on.
+
+    A context that yields True has replaced the backward pass.
+    """
     _around_backward.set(around_backward)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
 
@@ -130,7 +133,9 @@ def _backward_and_note(self: Tensor, *args: Any, **options: Any) -> Any:
         return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
     if (note_loss := _note_loss.get(None)) is not None:
         note_loss(self.detach(), False)
-    with _around_backward.get(nullcontext)(self):
+    with _around_backward.get(nullcontext)(self) as is_replaced:
+        if is_replaced is True:
+            return None
         return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
 
 

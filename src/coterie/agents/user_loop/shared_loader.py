@@ -51,7 +51,7 @@ class _Iteration:
 class SharedLoader(LoaderProxy):
     """Yields this agent's part of each batch, so that all agents together see each sample once.
 
-    If other agents received all samples of an epoch, it yields one small batch whose gradient is
+    If other agents received all samples of an epoch, it yields one batch whose gradient is
     discarded, because scripts often print the last loss or divide by the number of batches.
     """
 
@@ -155,8 +155,8 @@ class SharedLoader(LoaderProxy):
             loop.is_in_epoch = was_in_epoch and loop.num_step_calls == num_calls
 
     def _filler(self) -> Sequence[int]:
-        order = self._loop.order
-        return order.filler() if order else range(min(NUM_FILLER, len(self._samples)))
+        order, is_whole = self._loop.order, self._loop.needs_whole_filler
+        return order.filler(is_whole) if order else range(min(NUM_FILLER, len(self._samples)))
 
     def _discard(self, indices: Sequence[int]) -> Generator[Any, None, bool]:
         """Yield a batch that does not count, and return whether the script seems to train."""

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.batch_order import BatchOrder
 from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepBatches, split_step
-from coterie.agents.user_loop.open_step import OpenStep
+from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.read_ahead import (
     BatchTracer,
     Pace,
@@ -62,6 +62,7 @@ class StepSupply(WorkerRequests):
         self.upcoming_batches: UpcomingBatches = tuple
         self.round_plan: RoundPlan | None = None
         self.keeps_whole = False
+        self._first_buffers: tuple[object, list[Tensor]] = None, []  # a step, and those before it
         self.open_step: OpenStep | None = None
         self.pace, self.tracer = Pace.UNKNOWN, BatchTracer()
         self._prefetch: Prefetch | None = None
@@ -71,6 +72,28 @@ class StepSupply(WorkerRequests):
     def num_positions(self) -> int | None:
         """The length of an epoch, if the loader's own order is used."""
         return self.order.num_positions if self.order else None
+
+    @property
+    def mirrors(self) -> bool:
+        """Whether the script also runs the forward passes of the other agents' micro-batches.
+
+        Its losses, metrics and buffers are then those of one machine.
+        """
+        return False
+
+    @property
+    def needs_whole_filler(self) -> bool:
+        """Whether the script may fail on a batch that is smaller than its own."""
+        return False
+
+    def rewind_buffers(self, step: object) -> None:
+        """Save the buffers before a mirrored step, or restore them if that step is repeated."""
+        if self._first_buffers[0] == step:
+            restore_buffers(self.model, self._first_buffers[1])
+        elif self.mirrors and self.round_plan and len(self.round_plan.leases) > 1:
+            self._first_buffers = step, [buffer.clone() for buffer in self.model.buffers()]
+        else:
+            self._first_buffers = None, []
 
     @property
     def reads_ahead(self) -> bool:
@@ -129,15 +152,18 @@ class StepSupply(WorkerRequests):
         self, data_epoch: int, positions: Sequence[int], number: int | None = None
     ) -> StepBatches:
         """Return the micro-batches at some positions, or filler for step `number` without any."""
-        if self.order is not None and positions and self.keeps_whole and self.round_plan:
+        has_batches = bool(positions) or (self.mirrors and number is not None)
+        if self.order is not None and has_batches and self.keeps_whole and self.round_plan:
             # A loop that fetches a whole step first would count the filler's targets.
             is_padded = self.pace not in (Pace.WITHIN_STEP, Pace.MERGED)
-            return self.order.whole_step(data_epoch, positions, is_padded)
+            return self.order.whole_step(
+                data_epoch, positions, number or 0, is_padded, self.mirrors
+            )
         if self.order is not None and (positions or number is not None):
             return self.order.step(data_epoch, positions, self._min_samples, number or 0)
         if positions:
             return split_step(positions, self.accumulate, self._min_samples)
-        filler = self.order.filler() if self.order else [0] * NUM_FILLER
+        filler = self.order.filler(self.needs_whole_filler) if self.order else [0] * NUM_FILLER
         return StepBatches((MicroBatch(filler, scale=0.0),) * self.accumulate)
 
     def _step_number(self, request: StepRequest) -> int | None:
