@@ -44,9 +44,10 @@ def whole_steps(*arguments):
     return [order.model_copy(update={"keeps_whole": True}) for order in steps(*arguments)]
 
 
-def test_a_repeated_step_updates_the_buffers_once():
+def test_a_repeated_step_updates_the_buffers_once_although_an_agent_joins():
     script, shares = partial(train, num_samples=4 * STEP_SIZE), {"a": 8, "b": 4}
     both = [group(1, "ab"), *whole_steps(1, 0, 3, shares)]
-    alone = [group(2, "a"), *whole_steps(2, 2, 4, {"a": 12}), offer(2, 1), STOP]
-    first, _ = run_agents(script, {"a": both + alone, "b": both[:-1]})
-    torch.testing.assert_close(first.result[0], script(None)[0])
+    rest = [group(3, "ac"), *whole_steps(3, 2, 4, {"a": 8, "c": 4}), offer(3, 1), STOP]
+    orders = {"a": [*both, group(2, "a", at_once=True), *rest], "b": both[:-1], "c": rest}
+    for agent in run_agents(script, orders, loss_reduction="auto")[::2]:
+        torch.testing.assert_close(agent.result[0], script(None)[0])

@@ -479,7 +479,7 @@ def test_a_late_script_with_its_own_epoch_count_finds_no_empty_epoch(tmp_path: P
     orders = Orders(MEMBERSHIP, offer_epoch(2), block(1, data_epoch=2), offer_epoch(3), STOP)
     assert run(tmp_path, HEAD + PASSES.format("range(3)"), orders) == "the script ended"
     said = [m.text.split()[:2] for m in orders.sent if isinstance(m, messages.ScriptOutput)]
-    assert said[:2] == [["1", "2"], ["2", "4"]]  # of the first pass others have told
+    assert said[:2] == [["1", "4"], ["2", "4"]]  # of the first pass others have told
 
 
 STREAM = """
@@ -710,7 +710,7 @@ def test_an_agent_that_starts_late_may_look_at_a_batch(
 ) -> None:
     orders = Orders(MEMBERSHIP, offer_epoch(2), block(9, 2), offer_epoch(3), STOP)
     assert run(tmp_path, HEAD + peek + body, orders, "3") == "the script ended"
-    assert f"pass 2 {8 if body is LOOP else 12}" in orders.kinds()
+    assert f"pass 2 {8 if body is LOOP else 16}" in orders.kinds()
 
 
 def test_a_script_that_skips_every_partial_batch_is_refused(tmp_path: Path) -> None:
@@ -724,7 +724,7 @@ def test_a_member_without_samples_keeps_the_files_of_those_that_trained(tmp_path
     both = messages.Membership(version=1, members=("agent-1", "agent-0"), store_endpoint="")
     orders = Orders(both, offer_epoch(0), offer_epoch(1), STOP)
     run(tmp_path, HEAD + LOOP + "torch.save('mine', sys.argv[2])", orders, "1", str(path))
-    assert "pass 0 2" not in orders.kinds()
+    assert "pass 0 4" not in orders.kinds()
     assert torch.load(path) == "trained"
 
 

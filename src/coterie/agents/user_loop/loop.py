@@ -148,7 +148,8 @@ class ScriptLoop(StepSupply):
             self.optimizer.zero_grad()
 
     def undo_turns(self) -> None:
-        """Undo the optimizer steps that the script has taken in a round that is cancelled."""
+        """Undo the script's optimizer steps and mirrored batches in a round that is cancelled."""
+        restore_buffers(self.model, self._first_buffers[1])  # before a new agent receives them
         if self.turns is not None:
             self.turns.undo()
 
