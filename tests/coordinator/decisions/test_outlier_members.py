@@ -102,3 +102,14 @@ def test_an_excluded_member_returns_before_others_are_awaited(harness):
     h.run_until(lambda: set(h.run.membership.group.members) == {"a", "c"})
     assert h.run.planning.trust == {"c": 1 / 4}
     assert not h.events_of("warning")
+
+
+@pytest.mark.parametrize("length", [4.0, 40.0])
+def test_an_exact_run_never_changes_the_weight_of_samples(harness, length):
+    h = harness(until=ENDLESS, exact=True).run_until_training()
+    feed(h, 3, a=1.0, b=1.0, c=length)
+    update_trust(h.run)
+    assert bool(h.run.planning.excluded_members(h.run.now_s)) == (length == 40)
+    h.run.now_s += FIRST_WAIT_S + 1
+    update_trust(h.run)
+    assert h.run.planning.trust == {}

@@ -1,9 +1,13 @@
-"""Down-weights agents whose updates deviate from the others', or excludes them for a while."""
+"""Down-weights agents whose updates deviate from the others', or excludes them for a while.
+
+An exact run only excludes agents, because another weight would change the gradient.
+"""
 
 from __future__ import annotations
 
 import math
 
+from coterie.coordinator.main_process import required_agent
 from coterie.coordinator.state.run_state import Run
 from coterie.leases import have_distinct_owners
 from coterie.planner.cost.communication import profile_of
@@ -54,7 +58,7 @@ def update_trust(run: Run) -> str:
     has_dynamic_steps = strategy.local_steps is not None and strategy.local_steps.has_dynamic_steps
     outliers = find_outliers(stats, has_dynamic_steps=has_dynamic_steps)
     excluded = [name for name in sorted(outliers) if _try_exclude(run, name, *outliers[name])]
-    for name in sorted(stats.keys() - {*excluded, *readmitted}):
+    for name in () if run.job.exact else sorted(stats.keys() - {*excluded, *readmitted}):
         _set_trust(run, name, *outliers.get(name, (1.0, "its updates no longer deviate")))
     if excluded:
         run.measurements.update_stats.clear()  # the outlier has distorted the others' statistics
@@ -66,10 +70,10 @@ def readmit_on_probation(run: Run, name: str) -> None:
     """Readmit an excluded agent with a low weight, until it can be judged again."""
     run.planning.exclusions[name].until_s = 0.0
     run.measurements.update_stats.pop(name, None)
-    run.planning.trust[name] = PROBATION_TRUST
-    run.outbox.log(
-        events.Trust(member=name, trust=PROBATION_TRUST, reason="it gets another chance")
-    )
+    if not run.job.exact:
+        run.planning.trust[name] = PROBATION_TRUST
+    trust = run.planning.trust.get(name, 1.0)
+    run.outbox.log(events.Trust(member=name, trust=trust, reason="it gets another chance"))
 
 
 def reprobe_left_out(run: Run) -> None:
@@ -98,7 +102,7 @@ def reprobe_left_out(run: Run) -> None:
 def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:
     """Exclude an agent whose weight is too low if the others suffice, and return whether it was."""
     planning = run.planning
-    if trust >= MIN_TRUST or not _are_others_enough(run, name):
+    if trust >= MIN_TRUST or name == required_agent(run) or not _are_others_enough(run, name):
         return False
     previous = planning.exclusions.get(name)
     wait_s = 2 * previous.wait_s if previous else FIRST_WAIT_S
