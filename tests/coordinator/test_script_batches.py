@@ -6,6 +6,7 @@ from coterie.coordinator.rounds.schedule import issue_block
 from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.coordinator.user_scripts import restore_division
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from tests.support.coordinator_harness import SCRIPT_JOB, make_job
@@ -77,3 +78,17 @@ def test_micro_batches_stay_whole_if_that_balances_well(harness, planned, expect
     h.run_until_training().send("a", messages.BatchDivision(cuts="inexact", num_parts=4))
     shares, keeps_whole = script_shares(h.run, {"a": planned, "b": 100 - planned})
     assert (shares["a"], keeps_whole) == expected
+
+
+@pytest.mark.parametrize(("num_parts", "restarts_again"), [(2, False), (1, True)])
+def test_a_late_finding_restarts_the_scripts_once(harness, num_parts, restarts_again):
+    first, second = harness(**JOB, exact=True), harness(**JOB, exact=True)
+    first.num_script_epochs = second.num_script_epochs = 2
+    finding = messages.BatchDivision(cuts="never", num_parts=2, restart_reason="The loss changed.")
+    first.run_until_training().send("a", finding)
+    assert first.run.is_model_lost
+    restore_division(second.run, first.events_of("agreed"))
+    second.run_until_training().send("a", messages.BatchDivision(cuts="exact", num_parts=1))
+    assert script_shares(second.run, {"a": 60, "b": 40}) == ({"a": 50, "b": 50}, True)
+    second.send("a", finding.model_copy(update={"num_parts": num_parts}))
+    assert second.run.is_model_lost == restarts_again

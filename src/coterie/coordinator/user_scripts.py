@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from coterie.config.hidden_secrets import hide_url_secrets
 from coterie.coordinator.main_process import release_output
@@ -22,6 +24,7 @@ from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 
 _MEAN_LOSS_KEY = re.compile(messages.StepLoss.MEAN_KEY + r" (\d{1,18}) (\d{1,18})")
+_PARTS_KEY = "whole parts"
 ScriptMessage = (
     messages.UserEpochStarted
     | messages.UserLoopEnded
@@ -44,6 +47,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_output(run, name, message)
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
+        case messages.BatchDivision() if message.restart_reason:
+            _restart_scripts(run, message)
         case messages.BatchDivision():
             note_division(run, message)
         case messages.EpochOrder():
@@ -124,6 +129,23 @@ def _handle_miscount(run: Run, name: str, message: messages.IndexMiscounted) -> 
     if text not in run.progress.script_notes:
         run.progress.script_notes.append(text)
         run.outbox.log(events.RunWarning(text=text))
+
+
+def _restart_scripts(run: Run, division: messages.BatchDivision) -> None:
+    """Restart from the newest checkpoint with a stricter division, unless that was tried."""
+    tried = run.progress.restored_division
+    if run.is_done or run.stop_reason or (tried and tried.num_parts <= division.num_parts):
+        return
+    run.outbox.log(events.Agreed(key=_PARTS_KEY, value=str(division.num_parts)))
+    fall_back_to_checkpoint(run, f"{division.restart_reason} All scripts restart to stay exact.")
+
+
+def restore_division(run: Run, past_events: Iterable[Mapping[str, Any]]) -> None:
+    """Adopt the division for which an earlier coordinator has restarted the scripts."""
+    for event in past_events:
+        if event["kind"] == "agreed" and event["key"] == _PARTS_KEY:
+            division = messages.BatchDivision(cuts="never", num_parts=int(event["value"]))
+            run.progress.batch_division = run.progress.restored_division = division
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:

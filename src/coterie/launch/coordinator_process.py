@@ -36,6 +36,7 @@ from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.user_scripts import restore_division
 from coterie.engines.agent_supervisor import AgentSupervisor
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.engines.processes.fork_client import ForkServer
@@ -107,6 +108,8 @@ class CoordinatorProcess:
         )
         self._resume = resume
         self._set_coordinator(after_model_loss, self._past_events)
+        if isinstance(self.coordinator.run, Run) and self.job.script is not None:
+            restore_division(self.coordinator.run, past_events)
         self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(
             run_folder, endpoint, launcher_pid, fork_server=fork_server

@@ -249,3 +249,8 @@ class PrivateWorkMethods:
 def result_dtypes(node: Any) -> list[torch.dtype]:
     """Return the dtypes of the tensors that the operation of an autograd node has produced."""
     return [each.dtype for each in getattr(node, "_input_metadata", ())]
+
+
+def has_tensor_hooks(parameter: Tensor) -> bool:
+    """Return whether a hook from `register_hook` may replace the parameter's gradient."""
+    return bool(parameter._backward_hooks)

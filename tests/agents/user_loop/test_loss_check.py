@@ -106,7 +106,7 @@ def test_a_declared_reduction_allows_cuts(name, reduction):
     assert_exact(script(name), may_cut=True, loss_reduction=reduction)
 
 
-def test_a_loss_that_changes_after_the_trial_stops_the_run_unless_that_is_declared():
+def test_a_loss_that_changes_after_the_trial_ends_the_script_unless_that_is_declared():
     train = script(lambda out, y, step: LOSSES["changing"](out, y, step + 4 - NUM_STEPS))
     with pytest.raises(JobError, match="loss_reduction=other"):
         run_shared(train)

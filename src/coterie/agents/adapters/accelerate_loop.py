@@ -76,6 +76,7 @@ class AccelerateLoop(AcceleratedTraining):
         self._groups: list[list[Items]] = []  # the batches of the open step, as they were added
         self._repeated: list[list[Items]] = []  # those of an interrupted step that are still due
         self._before_repeat: tuple[Any, list[Any]] | None = None
+        self._zeroed: list[Tensor] = []  # parameters whose gradients are placeholders
         self._num_due = 0  # batches until the next optimizer step
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
@@ -108,9 +109,19 @@ class AccelerateLoop(AcceleratedTraining):
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
         self._model_loss.check(loss)
+        self._drop_placeholders()
         super().backward(loss, run)
+        if self.part and not self.part.own and not self.steps.loop.gradients():
+            # The script may read or edit gradients, although filler has no backward pass.
+            self._zeroed = [p for p in self.steps.loop.model.parameters() if p.requires_grad]
+            for parameter in self._zeroed:
+                parameter.grad = torch.zeros_like(parameter)
         self._run_backward = run
         self._versions = gradient_versions(self.steps.loop.model.parameters())
+
+    def _drop_placeholders(self) -> None:
+        while self._zeroed:
+            self._zeroed.pop().grad = None
 
     def step(self) -> None:
         if not self.steps.is_open:
@@ -123,6 +134,9 @@ class AccelerateLoop(AcceleratedTraining):
         if self._model_loss.is_usable:  # unless the script edits gradients
             versions = gradient_versions(self.steps.loop.model.parameters())
             self._model_loss.is_usable = self._is_trained and versions == self._versions
+            self.steps.loop.edits.compare()
+            self._model_loss.is_usable &= not self.steps.loop.edits.has_edits
+        self._drop_placeholders()
         self.steps.can_repeat = self._model_loss.is_usable
         while not (is_taken := self.submit()) and self._model_loss.is_usable:
             self._compute_again(groups)
@@ -137,12 +151,14 @@ class AccelerateLoop(AcceleratedTraining):
         """Compute an interrupted step without the script, whose counters then stay right."""
         with self.steps.loop.keeping_clips():
             self.steps.begin_step()
-        for group in groups:
-            for part in self.steps.divide(group):
-                if part.own or part.is_mirrored:
-                    self.steps.watch(part, data := to_device(part.data, self.accelerator.device))
-                    loss = self._model_loss.compute(data)
-                    self.steps.backward(part, loss, self._run_backward)
+            for group in groups:
+                for part in self.steps.divide(group):
+                    if part.own or part.is_mirrored:
+                        self.steps.watch(
+                            part, data := to_device(part.data, self.accelerator.device)
+                        )
+                        loss = self._model_loss.compute(data)
+                        self.steps.backward(part, loss, self._run_backward)
 
     def _begin_epoch(self, num_skipped: int) -> None:
         if self.has_begun:

@@ -116,6 +116,16 @@ class CountedLoop(ScriptLoop):
         yield
         self._clips = clips
 
+    def clip_now(self) -> None:
+        """Apply the clipping that belongs to a micro-batch, and not to the combined gradient."""
+        clips, self._clips = self._clips, []
+        if clips and self.gradients():
+            self.edits.compare()
+            self.edits.forget()
+            self.edits.has_edits = True
+            for clip in clips:
+                clip()
+
     def submit(self, loss: float, weight: float | None) -> None:
         """Respond with the gradient in the model, and wait until the agents have stepped."""
         self.weight, self.has_stepped, self.is_computing = weight, True, False

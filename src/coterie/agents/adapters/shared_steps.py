@@ -11,7 +11,7 @@ import copy
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import astuple
 from itertools import count
 from typing import Any, TypeVar
@@ -90,6 +90,7 @@ class SharedSteps:
             model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
         )
         self.loop.accumulate, self.loop.is_in_epoch = accumulate, True
+        self.loop.edits.may_drop = accumulate == 1
         sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
         self.check = self.loop.loss_check = LossCheck(
             prepared.model, sizes, self._fetch_here, me.check_settings(), is_framework=True
@@ -169,16 +170,19 @@ class SharedSteps:
 
     def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
         """Run the backward pass of a part, unless it has no samples."""
+        self.loop.clip_now()
         self._is_in_backward = True
         try:
             if part.own:
                 self.gradient.backward(part, loss, run)
+                self.loop.clip_now()  # the hooks of this pass have not run on other agents
         finally:
             self._is_in_backward = False
 
     def end_step(self, is_finite: bool = True) -> bool:
         """Take the step with all agents. Return False if it has to be computed again."""
         has_cut = self.gradient.has_cut
+        self.check.read_edits(self.loop.edits, 0 < (self.share or Share()).fraction < 1)
         if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
             self.loop.abort()
         elif self.share is not None and is_finite:
@@ -216,7 +220,8 @@ class SharedSteps:
     def _checking_backward(self, loss: Tensor) -> Iterator[None]:
         if self.is_open and not self._is_in_backward:
             raise RealRanksNeeded(PLAIN_BACKWARD_ERROR)
-        yield
+        with self.check.watching(self.loop.edits, False) if self.is_open else nullcontext():
+            yield
 
     # -- common decisions -------------------------------------------------------------------------
 

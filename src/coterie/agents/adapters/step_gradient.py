@@ -17,6 +17,7 @@ from coterie.agents.adapters.script_batches import Items
 from coterie.agents.adapters.step_shares import Share
 from coterie.agents.user_loop.autograd_graph import StandardLoss
 from coterie.agents.user_loop.cut_trial import Combine
+from coterie.agents.user_loop.gradient_edits import rescaling
 from coterie.agents.user_loop.loss_check import UNEVEN, LossCheck
 from coterie.agents.user_loop.summed_loss import (
     LoaderSizes,
@@ -78,8 +79,9 @@ class StepGradient:
         if self._single is not None:
             factor, self._single = self._factor(self._single), None
             self.loss = self.loss * factor
-            for gradient in get_gradients():
-                gradient.mul_(factor)
+            with rescaling():
+                for gradient in get_gradients():
+                    gradient.mul_(factor)
 
     def set_num_targets(self, num: float) -> None:
         """State that each loss is a sum, divided by this agent's targets in the whole step."""

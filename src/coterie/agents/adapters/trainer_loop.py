@@ -161,9 +161,12 @@ class TrainerLoop(AcceleratedTraining):
         self.part = self._parts.popleft()
         if self.part.is_mirrored:
             train(model, self.part.data, num_items)
+            self.steps.loop.clip_now()
         elif self.part.own:
             self.steps.watch(self.part, inputs)
-            return train(model, inputs, num_items)
+            loss = train(model, inputs, num_items)
+            self.steps.loop.clip_now()
+            return loss
         model.train()
         return torch.zeros((), device=self.trainer.args.device)
 

@@ -457,7 +457,7 @@ class GroupAgent(ScriptAgent):
         def tell(division: BatchDivision) -> None:
             assert self._worker is not None  # A new group may have a new coordinator.
             key = self._worker.membership.version, division.cuts, division.num_parts
-            if key not in told:
+            if key not in told or division.restart_reason:
                 told.add(key)
                 self._context.send(division)
 

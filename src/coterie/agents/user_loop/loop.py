@@ -155,6 +155,7 @@ class ScriptLoop(StepSupply):
 
     def finish_gradient(self) -> None:
         """Apply the clipping that the script requested to the combined gradient."""
+        self.edits.forget()
         for clip in self._clips:
             clip()
         if self.open_step is not None:  # a turn, after which the script clips anew
@@ -291,6 +292,8 @@ class ScriptLoop(StepSupply):
         if step.current.scale and not step.is_weight_stated and self.pace is not Pace.ONE_BY_ONE:
             self._infer_step_divisor(step, loss)
         with ExitStack() as stack:
+            if self.loss_check is not None and step.weight:
+                stack.enter_context(self.loss_check.watching(self.edits, not step.current.scale))
             if step.current.scale and not step.is_weight_stated:
                 stack.enter_context(self._scaling_sums(step, loss, reduction))
             if step.batches.is_whole and not step.is_summed and len(step.parts) < self.accumulate:
@@ -334,6 +337,7 @@ class ScriptLoop(StepSupply):
     def _report_division(self, step: OpenStep) -> None:
         if (check := self.loss_check) is None or not any(part.scale for part in step.parts):
             return
+        check.read_edits(self.edits, is_shared=self.batch_ratio > 1)
         if is_linked := self._has_linked_batches(step):
             check.note_linked_batches(step.is_weight_declared)
         # Where a loss may be cut, that is better than whole micro-batches, which are mirrored.
@@ -381,6 +385,8 @@ class ScriptLoop(StepSupply):
         is_shared = any(id(p) in own_ids for p in parameters)
         if is_shared and not self._is_discarding:
             self._clips.append(clip)
+            if self.accumulate == 1 or self.open_step is None:  # otherwise it is always deferred
+                self.edits.note_clip()
         return is_shared
 
     @contextmanager
@@ -420,6 +426,8 @@ class ScriptLoop(StepSupply):
                 self._merge(step)
         if not step.is_all_given or (step.has_queued and step.num_backward < num_parts):
             step.num_early_calls += 1
+            if self.edits.has_edits and not step.has_queued:
+                step.protect_gradients()
         else:
             self._submit(step)
 
@@ -470,6 +478,7 @@ class ScriptLoop(StepSupply):
                 self._skip_step()  # now, because the next forward pass precedes the next fetch
             elif self._prefetch is None:
                 step.is_dropped = step.num_trained > 0
+        self.edits.forget()
         self.optimizer.zero_grad(set_to_none)
 
     def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:

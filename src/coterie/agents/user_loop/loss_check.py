@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 from coterie.agents.user_loop import autograd_graph as graph
 from coterie.agents.user_loop.autograd_graph import Node, StandardLoss
 from coterie.agents.user_loop.cut_trial import Combine, CutTrial, outputs_and_targets, own_losses
+from coterie.agents.user_loop.gradient_edits import GradientWatch
 from coterie.agents.user_loop.model_calls import ModelCalls
 from coterie.agents.user_loop.summed_loss import LoaderSizes, Reduction
 from coterie.errors import JobError
@@ -36,18 +38,23 @@ REFUTED = "the parts of a batch gave another result than the whole batch in a te
 DECLARED = 'the reduction is declared as "other"'
 LINKED = "the loop fetches batches early or carries state between them"
 DETERMINISTIC = "a deterministic run cannot change how it divides them"
+EDITED = "the script changes gradients before the optimizer step"
 _DECLARE = "declare a mean or a sum over independent samples with `--set loss_reduction=mean|sum`"
 WHOLE_WARNING = (
     "Agents train on whole micro-batches, because {problem}. {limit} For more parallelism, "
     "{remedies}."
+)
+EDITED_WARNING = (
+    f"One agent computes each step, because {EDITED}. For more parallelism, add penalties to the "
+    "loss, and clip only once in each step, with `clip_grad_norm_` or `clip_grad_value_`."
 )
 APPROXIMATE_WARNING = (
     "The result may only approximate that of one machine, because agents cut micro-batches and "
     "{problem}. Use --exact to keep them whole{remedy}."
 )
 CHANGED_ERROR = (
-    "Agents have already cut this step's micro-batches, but now {problem}, so the step would not "
-    "be exact. Run with --exact and `--set loss_reduction=other`, which keeps micro-batches whole."
+    "Agents have already divided this step, but now {problem}, so the step would not be exact. "
+    "To avoid this, run with {remedy}."
 )
 _KEEPING_ROWS = {
     *("View", "UnsafeView", "ReshapeAlias", "Squeeze", "Unsqueeze", "Clone", "ToCopy", "Alias"),
@@ -103,8 +110,9 @@ class LossCheck:
 
     @property
     def first_division(self) -> BatchDivision:
-        """The division of the first step, which shows whether a plain loop links its batches."""
-        return self._division(self._sizes.accumulate if self._is_framework else 1)
+        """The division of the first step, which shows linked batches and edited gradients."""
+        division = self._division(self._sizes.accumulate if self._is_framework else 1)
+        return self._division(1) if division.cuts == "untested" else division
 
     def _division(self, num_parts: int) -> BatchDivision:
         """Return what is known so far, for steps that have so many independent micro-batches."""
@@ -117,6 +125,26 @@ class LossCheck:
     def refuse(self, problem: str) -> None:
         """Note a reason against cuts. The first one holds for the rest of the run."""
         self.problem = self.problem or problem
+
+    def watching(self, edits: GradientWatch, is_filler: bool) -> AbstractContextManager[None]:
+        """Return the context of a backward pass, after which an exact run looks for edits."""
+        counts_hooks = not (is_filler or self._is_declared)
+        return edits.backward(counts_hooks) if self.settings.is_exact else nullcontext()
+
+    def read_edits(self, edits: GradientWatch, is_shared: bool) -> None:
+        """Check a step's gradient. Raise JobError if it was edited and is only a part."""
+        edits.compare()
+        edits.forget()
+        if edits.has_edits and self.settings.is_exact:
+            self.problem = EDITED
+            if is_shared:
+                self._request_restart(self._division(1), "`--agents 1`")
+
+    def _request_restart(self, division: BatchDivision, remedy: str) -> NoReturn:
+        """End the script before its step. The error counts only if the run does not restart."""
+        reason = CHANGED_ERROR.format(problem=self.problem, remedy=remedy)
+        self.settings.tell(division.model_copy(update={"restart_reason": reason}))
+        raise JobError(reason)
 
     def note_linked_batches(self, has_weights: bool) -> None:
         """Note that losses cannot be matched with batches, so that cuts need a declaration."""
@@ -173,7 +201,7 @@ class LossCheck:
     def end_step(self, num_parts: int, has_cut: bool, can_repeat: bool = False) -> bool:
         """Tell the run what is known, and return whether this agent's gradient may be used.
 
-        Raises JobError if it may not, unless the step can be repeated without the script.
+        If it may not, all scripts restart, unless the step can be repeated without the script.
         """
         if self._is_unread:  # its gradient did not come from `loss.backward()`
             self.refuse(NOT_STANDARD)
@@ -181,11 +209,11 @@ class LossCheck:
         self._num_steps, self._has_read = self._num_steps + self._has_read, False
         if self._num_steps >= NUM_TRIAL_STEPS:
             self._confirm()
-        division = self._division(num_parts)
+        division = self._division(1 if self.problem == EDITED else num_parts)
         self.settings.tell(division)
         is_wrong = bool(self.problem) and has_cut and self.settings.is_exact
         if is_wrong and not can_repeat:
-            raise JobError(CHANGED_ERROR.format(problem=self.problem))
+            self._request_restart(division, "`--set loss_reduction=other`")
         if self.problem and has_cut and not is_wrong:
             remedy = "" if self.problem in (BATCH_NORM, DECLARED) else f", or {_DECLARE}"
             self.settings.warn(APPROXIMATE_WARNING.format(problem=self.problem, remedy=remedy))
@@ -194,6 +222,8 @@ class LossCheck:
         return not is_wrong
 
     def _whole_warning(self, num_parts: int) -> str:
+        if self.problem == EDITED:
+            return EDITED_WARNING
         remedies = [] if self.problem == LINKED else ["accumulate more micro-batches in each step"]
         if self.problem != BATCH_NORM:
             remedies.append(_DECLARE)

@@ -8,6 +8,7 @@ from itertools import pairwise
 
 from torch import Tensor
 
+from coterie.agents.user_loop.gradient_edits import rescaling
 from coterie.machine.torch_internals import foreach_mul_
 
 MIN_WEIGHT = 1e-9  # of a batch that its loss has nothing of
@@ -131,4 +132,5 @@ class MicroBatchWeights:
 
     def _scale(self, factor: float) -> None:
         if factor != 1.0 and not self.is_summed and (gradients := self._get_gradients()):
-            foreach_mul_(gradients, factor)
+            with rescaling():
+                foreach_mul_(gradients, factor)

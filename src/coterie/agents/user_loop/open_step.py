@@ -46,6 +46,7 @@ class OpenStep:
         self._weights = MicroBatchWeights(self.gradients, len(self.parts))
         self._versions: GradientVersions = []  # when the current batch began
         self._muted = ExitStack()
+        self._final: list[tuple[Tensor, Tensor]] = []  # parameters and their saved gradients
 
     @property
     def current(self) -> MicroBatch:
@@ -158,8 +159,15 @@ class OpenStep:
         """The total weight of this agent's batches."""
         return self._weights.stated or math.fsum(part.weight for part in self.parts)
 
+    def protect_gradients(self) -> None:
+        """Save the gradients if only filler follows, after which a script would edit them again."""
+        if self.current.scale and not any(part.scale for part in self.parts[self.num_begun :]):
+            self._final = [(p, p.grad.clone()) for p in self._parameters if p.grad is not None]
+
     def finish(self, num_leased: int) -> float | None:
         """Leave the mean gradient, and return its weight unless that is the leased samples."""
+        for parameter, gradient in self._final:
+            parameter.grad = gradient
         self._weights.finish()
         if not self.has_stated_weight and math.isclose(self.weight, num_leased):
             return None

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.batch_order import BatchOrder
+from coterie.agents.user_loop.gradient_edits import GradientWatch
 from coterie.agents.user_loop.micro_batches import NUM_FILLER, MicroBatch, StepBatches, split_step
 from coterie.agents.user_loop.open_step import OpenStep, restore_buffers
 from coterie.agents.user_loop.read_ahead import (
@@ -59,6 +60,7 @@ class StepSupply(WorkerRequests):
         has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         self._min_samples = 2 if has_norm else 1  # one sample has no variance
         self._parameters = [p for _, p in named_parameters(model, optimizer)]
+        self.edits = GradientWatch(lambda: self._parameters, may_drop=accumulate == 1)
         self.upcoming_batches: UpcomingBatches = tuple
         self.round_plan: RoundPlan | None = None
         self.keeps_whole = False
@@ -221,6 +223,7 @@ class StepSupply(WorkerRequests):
         return self.tracer.lag == 0 or prefetch.num_backward not in (None, step.num_backward)
 
     def _close_step(self) -> None:
+        self.edits.forget()
         if self.open_step is not None:
             self.open_step.close()
         self.open_step = self._prefetch = None

@@ -76,6 +76,7 @@ class Turns(JointStep):
 
     def _take_turn(self, part: Optimizer) -> None:
         loop = self._loop
+        loop.edits.compare()
         num_agents, total_weight = self._announce(part, is_last=False)
         if not total_weight:
             return

@@ -46,6 +46,7 @@ class TrainingProgress:
         # Users' training loops.
         self.num_script_epochs = 0  # epochs that the scripts have started
         self.batch_division: BatchDivision | None = None  # once a script has reported it
+        self.restored_division: BatchDivision | None = None  # for which the scripts have restarted
         self.script_shares: dict[str, int] = {}  # of the newest block
         self.epoch_orders: dict[int, tuple[str, int]] = {}  # the first agent and its checksum
         self.edits_gradients = False  # whether a loop changes computed gradients

@@ -113,6 +113,7 @@ class BatchDivision(WireMessage):
     kind: Literal["batch-division"] = "batch-division"
     cuts: Literal["untested", "exact", "inexact", "never"]
     num_parts: int = Field(ge=1)  # the most agents that can share a step without a cut
+    restart_reason: str = ""  # set if the current step was divided otherwise and cannot be repeated
 
 
 class TaskReady(WireMessage):

@@ -1,0 +1,116 @@
+"""Observes whether a script changes its gradients between a backward pass and the step.
+
+Such an edit is exact only if one agent computes the whole step. A write through `.data` does not
+count as a new version of a tensor, so the values are compared too.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from coterie.errors import JobError
+from coterie.machine.torch_internals import has_tensor_hooks, write_count
+
+EDIT_AFTER_CLIP_ERROR = (
+    "The script changes gradients after it has clipped them, but Coterie defers clipping until the "
+    "optimizer step, so the step would not be exact. Clip with "
+    "`torch.nn.utils.clip_grads_with_norm_` or `p.grad.clamp_`, which take effect at once."
+)
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_current: ContextVar[GradientWatch] = ContextVar("gradient_watch")
+_unscale = torch.amp.GradScaler.unscale_
+
+
+class _Mark(NamedTuple):
+    version: int
+    checksum: int
+
+
+class GradientWatch:
+    """Compares a script's gradients with those that its last backward pass has left."""
+
+    def __init__(self, get_parameters: Callable[[], Sequence[Tensor]], may_drop: bool) -> None:
+        """With `may_drop`, setting a gradient to None does not count as an edit."""
+        self._get_parameters, self.may_drop = get_parameters, may_drop
+        self._marks: dict[int, _Mark] | None = None
+        self._is_clipped = False
+        self.has_edits = False
+
+    @contextmanager
+    def backward(self, counts_hooks: bool) -> Iterator[None]:
+        """Compare the gradients before a backward pass, and record them after it."""
+        _current.set(self)
+        torch.amp.GradScaler.unscale_ = _watched_unscale  # type: ignore[method-assign]
+        self.has_edits |= counts_hooks and any(map(has_tensor_hooks, self._get_parameters()))
+        self.compare()
+        yield
+        self._marks, self._is_clipped = self._read(), False
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Ignore the changes within this block."""
+        self.compare()
+        yield
+        if self._marks is not None:
+            self._marks = self._read()
+
+    def note_clip(self) -> None:
+        """Note that clipping was deferred, so that a later edit would take effect before it."""
+        self.compare()
+        self._is_clipped = True
+
+    def compare(self) -> None:
+        """Look for edits, and raise JobError for one that follows deferred clipping."""
+        if (before := self._marks) is None:
+            return
+        self._marks = now = self._read()
+        if self._is_clipped and _checksums(now) != _checksums(before) and now:
+            raise JobError(EDIT_AFTER_CLIP_ERROR)
+        self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before
+
+    def forget(self) -> None:
+        """Stop comparing until the next backward pass."""
+        self._marks = None
+
+    def _read(self) -> dict[int, _Mark]:
+        gradients = {id(p): p.grad for p in self._get_parameters() if p.grad is not None}
+        sums = [_checksum(gradient) for gradient in gradients.values()]
+        values = torch.stack([each.to(sums[0].device) for each in sums]).tolist() if sums else []
+        marks = map(_Mark, map(write_count, gradients.values()), values)
+        return dict(zip(gradients, marks, strict=True))
+
+
+def _checksums(marks: dict[int, _Mark]) -> list[int]:
+    return [mark.checksum for mark in marks.values()]
+
+
+def _checksum(gradient: Tensor) -> Tensor:
+    """Add up the bits as integers, because a sum of floats would round small edits away."""
+    values = gradient.detach().coalesce().values() if gradient.is_sparse else gradient.detach()
+    values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
+    dtype = _INTEGERS[values.element_size()]
+    return values.view(dtype).sum(dtype=dtype)
+
+
+@contextmanager
+def rescaling() -> Iterator[None]:
+    """Let Coterie or a gradient scaler multiply this thread's gradients, which is not an edit."""
+    if (watch := _current.get(None)) is None:
+        yield
+        return
+    with watch.paused():
+        yield
+
+
+@functools.wraps(_unscale)
+def _watched_unscale(self: Any, optimizer: Any) -> None:
+    if self.is_enabled():
+        with rescaling():
+            _unscale(self, optimizer)
