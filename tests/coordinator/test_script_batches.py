@@ -87,8 +87,8 @@ def test_a_late_finding_restarts_the_scripts_once(harness, num_parts, restarts_a
     finding = messages.BatchDivision(cuts="never", num_parts=2, restart_reason="The loss changed.")
     first.run_until_training().send("a", finding)
     assert first.run.is_model_lost
-    restore_division(second.run, first.events_of("agreed"))
-    second.run_until_training().send("a", messages.BatchDivision(cuts="exact", num_parts=1))
+    restore_division(second.run_until_training().run, first.events_of("agreed"))
+    second.send("a", messages.BatchDivision(cuts="exact", num_parts=1))
     assert script_shares(second.run, {"a": 60, "b": 40}) == ({"a": 50, "b": 50}, True)
     second.send("a", finding.model_copy(update={"num_parts": num_parts}))
     assert second.run.is_model_lost == restarts_again

@@ -60,3 +60,37 @@ def test_counters_and_averages_survive_a_resume_and_a_failure(desk):
     plain = torch.load(desk.folder / "alone.pt")
     for name in ("agent-0", "agent-1"):
         torch.testing.assert_close(torch.load(desk.folder / f"{name}.pt"), plain, rtol=0, atol=1e-4)
+
+
+LATE_EDIT_SCRIPT = """
+import torch
+import coterie
+
+me = coterie.join()
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4)
+loader = torch.utils.data.DataLoader(torch.randn(640, 4), batch_size=16)
+optimizer = torch.optim.SGD(model.parameters(), 0.001, momentum=0.9)
+model, optimizer, loader = me.prepare(model, optimizer, loader, reduction="mean")
+for epoch in me.epochs(2):
+    for inputs in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(inputs), inputs).backward()
+        if epoch:
+            model.weight.grad.data.sign_()
+        optimizer.step()
+if me.is_first:
+    torch.save(model.state_dict(), "weights.pt")
+"""
+
+
+def test_a_late_edit_of_gradients_restarts_from_the_checkpoint(desk):
+    (desk.folder / "late.py").write_text(LATE_EDIT_SCRIPT)
+    desk.finish(desk.python("late.py"))
+    plain = torch.load(desk.folder / "weights.pt")
+    words = ("run", "--agents", 2, "--exact", "--set", "agents.use_all=true", "--runs", desk.runs)
+    for options in (("--set", "until.steps=20"), ("--resume",)):
+        finished = desk.run(*words, *options, "late.py")
+        print(finished.out, finished.err)
+        assert finished.code == 0
+    torch.testing.assert_close(torch.load(desk.folder / "weights.pt"), plain)

@@ -252,12 +252,17 @@ class TrainerLoop(AcceleratedTraining):
         return None
 
     def _summed(self, parts: Sequence[tuple[Any, int]]) -> list[Tensor]:
-        """Add up the losses of some batches, each of which is divided by its own targets."""
-        total = 0.0
-        for data, _ in parts:
-            (inputs,), num_items = self._with_targets([Part((), (), data)])
-            total += float(num_items) and float(num_items) * self._compute_loss(inputs, num_items)
-        return [torch.tensor(total)]
+        """Add up the losses of some batches, divided by their own targets and by all targets.
+
+        A term that is a mean may pass the first comparison, but counts repeatedly in the second.
+        """
+        batches = [self._with_targets([Part((), (), data)]) for data, _ in parts]
+        num_all, by_own, by_all = sum(num_items for _, num_items in batches), 0.0, 0.0
+        for (inputs,), num_items in batches:
+            if num_items:
+                by_own += float(num_items) * self._compute_loss(inputs, num_items)
+                by_all += self._compute_loss(inputs, num_all)
+        return [torch.tensor(by_own), torch.tensor(by_all)]
 
     def _loss(self, inputs: Any, num_items: Any) -> float:
         with leaving_no_trace(self.trainer.model_wrapped):
