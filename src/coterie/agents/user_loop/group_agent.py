@@ -40,7 +40,7 @@ from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.step_collectives import StepCollectives
 from coterie.agents.user_loop.summed_loss import LoaderSizes, Reduction, SummedLosses
 from coterie.agents.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
-from coterie.agents.user_loop.whole_batch import BatchPart, gather, share_batch_norm
+from coterie.agents.user_loop.whole_batch import BatchPart, as_gathered, gather, share_batch_norm
 from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.job import Job
@@ -149,7 +149,9 @@ class GroupAgent(ScriptAgent):
             raise JobError(LOCAL_GATHER_ERROR)
         is_training = self._loop and (self._loop.model.training or torch.is_grad_enabled())
         part = self._batch_part() if is_training else None
-        return tensor if part is None else gather(tensor, part)
+        if part is None:
+            return as_gathered(tensor.clone()) if tensor.requires_grad else tensor
+        return gather(tensor, part)
 
     @property
     def is_alone(self) -> bool:

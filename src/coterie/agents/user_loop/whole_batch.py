@@ -61,14 +61,18 @@ def gather(tensor: Tensor, part: BatchPart) -> Tensor:
     sizes_A[part.rank] = len(own)
     sizes = part.sum_over_agents(sizes_A).tolist()
     if not any(sizes):  # the step was aborted
-        return tensor
+        return as_gathered(tensor.clone())
     wide = torch.float32 if tensor.is_floating_point() else torch.int64
     own = own.to(torch.promote_types(own.dtype, wide))
     before, after = (
         own.new_zeros(sum(some), *own.shape[1:])
         for some in (sizes[: part.rank], sizes[part.rank + 1 :])
     )
-    whole = _sum(torch.cat([before, own, after]), part).to(tensor.dtype)
+    return as_gathered(_sum(torch.cat([before, own, after]), part).to(tensor.dtype))
+
+
+def as_gathered(whole: Tensor) -> Tensor:
+    """Mark a result of `me.gather`, by which the loss is recognised with any number of agents."""
     if (node := cast("Any", whole.grad_fn)) is not None:
         node.metadata[GATHERED] = True
     return whole
