@@ -59,3 +59,8 @@ def test_an_edit_after_clipping_is_refused_with_an_exact_remedy():
     with pytest.raises(JobError, match="clip_grads_with_norm_"):
         run_shared(script(clip, EDITS[-1]))
     assert_exact(script(clip_at_once, EDITS[-1]), may_cut=False)
+
+
+def test_other_gradients_may_be_edited_after_clipping():
+    train = script(lambda model: clip(model[0]), lambda model: EDITS[-1](model[1:]))
+    assert_exact(train, may_cut=False)

@@ -40,7 +40,7 @@ class GradientWatch:
         """With `may_drop`, setting a gradient to None does not count as an edit."""
         self._get_parameters, self.may_drop = get_parameters, may_drop
         self._marks: dict[int, _Mark] | None = None
-        self._is_clipped = False
+        self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
 
     @contextmanager
@@ -51,7 +51,7 @@ class GradientWatch:
         self.has_edits |= counts_hooks and any(map(has_tensor_hooks, self._get_parameters()))
         self.compare()
         yield
-        self._marks, self._is_clipped = self._read(), False
+        self._marks, self._clipped = self._read(), set()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -61,17 +61,17 @@ class GradientWatch:
         if self._marks is not None:
             self._marks = self._read()
 
-    def note_clip(self) -> None:
+    def note_clip(self, parameters: Sequence[Tensor]) -> None:
         """Note that clipping was deferred, so that a later edit would take effect before it."""
         self.compare()
-        self._is_clipped = True
+        self._clipped.update(map(id, parameters))
 
     def compare(self) -> None:
         """Look for edits, and raise JobError for one that follows deferred clipping."""
         if (before := self._marks) is None:
             return
         self._marks = now = self._read()
-        if self._is_clipped and _checksums(now) != _checksums(before) and now:
+        if (clipped := self._clipped_sums(now)) and clipped != self._clipped_sums(before):
             raise JobError(EDIT_AFTER_CLIP_ERROR)
         self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before
 
@@ -86,9 +86,8 @@ class GradientWatch:
         marks = map(_Mark, map(write_count, gradients.values()), values)
         return dict(zip(gradients, marks, strict=True))
 
-
-def _checksums(marks: dict[int, _Mark]) -> list[int]:
-    return [mark.checksum for mark in marks.values()]
+    def _clipped_sums(self, marks: dict[int, _Mark]) -> list[int]:
+        return [mark.checksum for key, mark in marks.items() if key in self._clipped]
 
 
 def _checksum(gradient: Tensor) -> Tensor:

@@ -386,7 +386,7 @@ class ScriptLoop(StepSupply):
         if is_shared and not self._is_discarding:
             self._clips.append(clip)
             if self.accumulate == 1 or self.open_step is None:  # otherwise it is always deferred
-                self.edits.note_clip()
+                self.edits.note_clip(parameters)
         return is_shared
 
     @contextmanager
