@@ -155,7 +155,7 @@ def _describe_shared_batches(run: Run, ready: messages.TaskReady) -> str:
     if not ready.counts_steps:  # The adapter of a framework states the batch size itself.
         text += f" The global batch size is {run.job.batch:,}."
     if run.num_agents > 1:
-        text += " Training metrics that the script computes itself cover one agent's samples."
+        text += " Training metrics that it computes itself may cover only one agent's samples."
     return text
 
 

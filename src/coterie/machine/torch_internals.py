@@ -252,5 +252,7 @@ def result_dtypes(node: Any) -> list[torch.dtype]:
 
 
 def has_tensor_hooks(parameter: Tensor) -> bool:
-    """Return whether a hook from `register_hook` may replace the parameter's gradient."""
-    return bool(parameter._backward_hooks)
+    """Return whether a hook that is not Coterie's may change the parameter's gradient."""
+    later = (parameter._post_accumulate_grad_hooks or {}).values()
+    owners = (str(getattr(getattr(hook, "func", hook), "__module__", "")) for hook in later)
+    return bool(parameter._backward_hooks) or any(not o.startswith("coterie.") for o in owners)

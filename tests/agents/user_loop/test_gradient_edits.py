@@ -6,6 +6,7 @@ import torch.nn.functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.agents.user_loop.api import SingleAgent
+from coterie.agents.user_loop.gradient_edits import GradientWatch
 from coterie.errors import JobError
 from tests.support.gradient_edits import EDITS, clip
 from tests.support.losses import make_model, make_samples
@@ -64,3 +65,11 @@ def test_an_edit_after_clipping_is_refused_with_an_exact_remedy():
 def test_other_gradients_may_be_edited_after_clipping():
     train = script(lambda model: clip(model[0]), lambda model: EDITS[-1](model[1:]))
     assert_exact(train, may_cut=False)
+
+
+def test_a_hook_that_runs_after_accumulation_counts_as_an_edit():
+    parameter = torch.nn.Parameter(torch.ones(2))
+    parameter.register_post_accumulate_grad_hook(lambda each: None)
+    with (watch := GradientWatch(lambda: [parameter], may_drop=False)).backward(counts_hooks=True):
+        parameter.sum().backward()
+    assert watch.has_edits
