@@ -40,7 +40,7 @@ def prepare_data_in_turns(prepare: Callable[[Any], None], connector: Any) -> Non
         with FileLock(os.path.join(tempfile.gettempdir(), "coterie-prepare-data.lock")):
             prepare(connector)
         return
-    with open(sys.modules["__main__"].__file__ or __file__) as script:
+    with open(getattr(sys.modules["__main__"], "__file__", None) or __file__) as script:
         with suppress(OSError):  # some file systems have no such locks
             import fcntl
 
