@@ -258,7 +258,7 @@ def time_command(python: str, size: str) -> Cost:
 
 
 def cost_between_marks(log: Path, process: subprocess.Popen[bytes]) -> Cost:
-    from coterie.runs.event_log import follow
+    from coterie.runs.log.event_log import follow
 
     agents, marks = [], []
     for event in follow(log, lambda: process.poll() is not None, lambda _: time.sleep(0.02)):

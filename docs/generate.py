@@ -29,7 +29,7 @@ from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
 from coterie.config.support import RESTRICTIONS
 from coterie.monitor.dashboard.metrics import METRICS
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.recipes import RECIPE_NAMES, RECIPES, TRANSFORMS
 
 REFERENCE = Path(__file__).resolve().parent / "reference"

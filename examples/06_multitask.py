@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 import coterie
 from coterie.tasks import digits
-from coterie.tasks.interference import interference
+from coterie.tasks.multi_task.interference import interference
 
 FEATURES = 32
 

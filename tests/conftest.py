@@ -21,7 +21,7 @@ import typer.testing
 import yaml
 from hypothesis import settings
 
-from coterie.runs.event_log import follow, read
+from coterie.runs.log.event_log import follow, read
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another

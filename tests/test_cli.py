@@ -20,18 +20,18 @@ import typer
 from typer.testing import CliRunner
 
 from coterie import cli, errors
-from coterie.agents import process
 from coterie.cli import app
-from coterie.cli import init as examples
+from coterie.cli.training import init as examples
 from coterie.config.cluster import JobStepCost
 from coterie.config.job import Job
 from coterie.engines.simulation import plan_and_simulate
 from coterie.errors import CoterieError, JobError, TrainingError
+from coterie.launch import agent_process as process
 from coterie.launch import demo
 from coterie.machine import doctor, parent_process, resources
 from coterie.monitor import screen
-from coterie.runs.checkpoint import save
-from coterie.runs.run_lock import exclusive_use
+from coterie.runs.checkpoints.checkpoint import save
+from coterie.runs.folder.run_lock import exclusive_use
 from coterie.transport.control.keys import CoordinatorKeys
 from tests.support.refusals import refusal
 
@@ -601,7 +601,7 @@ class TestDemo:
         assert job.baselines == ["solo", "equal"]
 
     def test_the_task_is_real(self) -> None:
-        from coterie.tasks.kinds import from_spec
+        from coterie.tasks.building.kinds import from_spec
 
         job = demo.job("demo-1")
         task = from_spec(job.name, job.task, job.root)
@@ -625,7 +625,9 @@ class TestJoin:
         monkeypatch.setattr(
             parent_process.ProcessWatchdog, "start", lambda watch: calls.append("tied")
         )
-        monkeypatch.setattr("coterie.cli.join._check_access", lambda *where: calls.append(where[0]))
+        monkeypatch.setattr(
+            "coterie.cli.machines.join._check_access", lambda *where: calls.append(where[0])
+        )
         monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
         return calls
 
@@ -686,7 +688,7 @@ class TestKey:
     def place(self, monkeypatch: pytest.MonkeyPatch) -> list[process.JoinSettings]:
         places: list[process.JoinSettings] = []
         monkeypatch.setattr(process, "main", lambda name, place, *_: places.append(place) or 0)
-        monkeypatch.setattr("coterie.cli.join._check_access", lambda *_: None)
+        monkeypatch.setattr("coterie.cli.machines.join._check_access", lambda *_: None)
         monkeypatch.setattr("coterie.agents.files.run_files.RunFiles", lambda *_: None)
         return places
 
@@ -1057,7 +1059,7 @@ class TestExamples:
         assert [p.name for p in files if p.read_text().count("\n") > 100] == []
 
     def test_the_job_s_task_is_real(self, launch: FakeLaunch) -> None:
-        from coterie.tasks.kinds import from_spec
+        from coterie.tasks.building.kinds import from_spec
 
         assert coterie("train", EXAMPLES / "01_digits" / "job.yaml").exit_code == 0
         assert launch.job is not None
@@ -1065,7 +1067,7 @@ class TestExamples:
         assert launch.job.until.keys() & task.score(task.build()).keys() == {"accuracy"}
 
     def test_the_clusters_example_starts_near_its_limit(self, launch: FakeLaunch) -> None:
-        from coterie.tasks.kinds import from_spec
+        from coterie.tasks.building.kinds import from_spec
 
         assert coterie("train", EXAMPLES / "05_unsupervised" / "kinds.yaml").exit_code == 0
         assert launch.job is not None

@@ -20,7 +20,7 @@ import yaml
 
 from benchmarks import ROOT
 from benchmarks.testbed import Bed
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 TIMEOUT_S = 240.0
 Hear = Callable[[Mapping[str, Any]], None]

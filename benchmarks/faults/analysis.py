@@ -67,7 +67,7 @@ def first_after(times: Iterable[float], moment_s: float) -> float | None:
 
 
 def recount(events: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    """Count lost and repeated samples independently of `coterie.runs.audit`.
+    """Count lost and repeated samples independently of `coterie.runs.log.audit`.
 
     Only finished epochs can have lost samples.
 

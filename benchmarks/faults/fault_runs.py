@@ -20,7 +20,7 @@ import yaml
 from benchmarks import ROOT
 from benchmarks.faults import fault_task
 from benchmarks.testbed import Bed
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 COMMAND = (sys.executable, "-m", "coterie.cli")
 NUM_AGENTS = 3

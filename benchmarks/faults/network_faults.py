@@ -16,7 +16,7 @@ from benchmarks.faults.analysis import absent_s, committed_samples, recount, typ
 from benchmarks.faults.analysis import goodput as goodput_of
 from benchmarks.faults.fault_runs import BACK_S, START_S, Running, job, running_on
 from benchmarks.testbed import Bed, Host, testbed
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 NUM_HOSTS, HOST_CORES = 3, 0.55
 MBIT = 1000.0  # at 100 Mbit/s, three agents are no faster than two

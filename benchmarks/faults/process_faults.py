@@ -18,7 +18,7 @@ import psutil
 from benchmarks.common.report import progress
 from benchmarks.faults.analysis import longest_gap_s, recount, typical_s
 from benchmarks.faults.fault_runs import BACK_S, NUM_AGENTS, START_S, Running, doing, job, running
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 NAMES = tuple(f"agent-{number}" for number in range(NUM_AGENTS))
 STARTS = 3  # an agent's limit of restarts

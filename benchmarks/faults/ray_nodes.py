@@ -29,7 +29,7 @@ from benchmarks.faults.analysis import recount
 from benchmarks.faults.fault_runs import Running, job
 from benchmarks.faults.ray_bed import SHORT, RayBed, ray_bed
 from benchmarks.testbed import Bed, Host, testbed
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Hello

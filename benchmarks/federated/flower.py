@@ -24,7 +24,7 @@ from safetensors.torch import save_file
 from benchmarks.common.report import make_parser, print_table
 from benchmarks.federated import rounds as ours
 from benchmarks.federated.bad_replies import BAD_REPLIES
-from coterie.runs import event_log
+from coterie.runs.log import event_log
 
 PEER = Path(__file__).with_name("flower_peer.py")
 OFFLINE = {

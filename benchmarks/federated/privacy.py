@@ -27,7 +27,7 @@ from torch import nn
 import coterie
 from benchmarks.common.report import make_parser, print_table
 from coterie.capacity.privacy_plan import COSTS_FILE, MEASURED_BATCH, MEASURED_ROUNDS, MeasuredCost
-from coterie.runs import checkpoint
+from coterie.runs.checkpoints import checkpoint
 from coterie.sync.privacy import mechanism
 from coterie.sync.privacy.accountant import Budget
 from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile

@@ -35,7 +35,8 @@ from coterie.federation.owner import OwnerAgent
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.splits import split_among
 from coterie.launch.federate import run_federation
-from coterie.runs import checkpoint, event_log
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.log import event_log
 from coterie.tasks import Supervised, digits
 
 LR, BATCH, NUM_TRUSTED, SEEDS = 0.1, 32, 60, range(5)

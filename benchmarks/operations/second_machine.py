@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.common.data import data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, select
 from benchmarks.training.language_model import GSM8K, MODELS
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from tests.support.private_network import Command, Host, private_network
 
 RECEIVER = """

@@ -22,7 +22,7 @@ from benchmarks.common.images import clothes
 from benchmarks.common.report import Results, Row, make_parser, print_table, select
 from benchmarks.operations.second_machine import download_model, start_on
 from benchmarks.training.language_model import GSM8K, MODELS
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from tests.support.private_network import Host, private_network
 
 NUM_IMAGES, NUM_STEPS = 8_000, 6

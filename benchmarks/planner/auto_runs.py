@@ -28,7 +28,7 @@ from benchmarks.faults.fault_runs import COMMAND, START_S, Running, end_all
 from benchmarks.planner import auto_task
 from benchmarks.planner.analysis import met_s, plans
 from benchmarks.testbed import Bed
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 STARTING_CORES = 1.0
 POLL_S = 0.01

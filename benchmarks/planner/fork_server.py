@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import torch
 
-import coterie.agents.process
+import coterie.launch.agent_process
 import coterie.machine.throttle  # noqa: F401
 from coterie import cli
 

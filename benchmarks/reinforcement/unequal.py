@@ -30,8 +30,8 @@ from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.launch.choose_trainer import launch
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import CgroupThrottle
-from coterie.runs.audit import audit
-from coterie.runs.event_log import read
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import read
 
 JOB = EXAMPLES / "acrobot.yaml"
 GOAL, NUM_COMPARED = -100.0, 6  # the target return, and the epochs of the single agent

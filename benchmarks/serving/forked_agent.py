@@ -9,7 +9,7 @@ import os
 import sys
 
 from coterie.cli import app
-from coterie.serving.stages.generation_stage import GenerationStage
+from coterie.stages.generation.stage import GenerationStage
 from coterie.stages.worker import StageContext
 
 

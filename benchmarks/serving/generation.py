@@ -25,11 +25,11 @@ from typing import Any
 import torch
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
-from coterie.data.chat_template import render_prompt
-from coterie.serving.generation.engine import Engine
-from coterie.serving.generation.load import load_engine
-from coterie.serving.generation.request import Request, Sampling
-from coterie.serving.hub import download
+from coterie.data.pretrained.hub import download
+from coterie.llm.chat_template import render_prompt
+from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.request import Request, Sampling
+from coterie.serving.loading.load_engine import load_engine
 
 MODELS = [f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "360M")]
 QUESTIONS = [

@@ -37,10 +37,10 @@ def replica(name: str) -> None:
 
     from coterie.runs.signature import InputTensor, Signature
     from coterie.serving.http.app import ServingApp
-    from coterie.serving.made_up_inputs import find_outputs
-    from coterie.serving.preprocessing import read_tensors
+    from coterie.serving.inputs.made_up_inputs import find_outputs
+    from coterie.serving.inputs.preprocessing import read_tensors
+    from coterie.serving.models.torch_model import TorchModel
     from coterie.serving.replicas.replica import run_child_replica
-    from coterie.serving.torch_model import TorchModel
 
     torch.set_num_threads(1)
     torch.manual_seed(0)

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from benchmarks import ROOT
 from benchmarks.common.report import Row, make_parser, print_table
 from benchmarks.testbed import Host, testbed
-from coterie.agents.ranks.backend.install import install_backend
-from coterie.agents.ranks.contract import RankNetwork
+from coterie.scripts.ranks.backend.install import install_backend
+from coterie.scripts.ranks.contract import RankNetwork
 from coterie.transport.data.address_store import AddressStoreServer
 
 REPEATS_BY_BYTES = {4: 100, 100_000: 20, 10_000_000: 2}

@@ -24,7 +24,7 @@ from benchmarks.planner.analysis import met_s, plans
 from benchmarks.planner.cells import hosts_of
 from benchmarks.sync.decoupled_runs import BATCH, NUM_TRAIN, machines, play, random_faults
 from benchmarks.testbed import testbed
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 ARMS = ("decoupled-diloco(32)", "diloco(32)", "streaming-diloco(32)", "asynchronous(32)")
 FAULTS: Mapping[str, tuple[str, float, tuple[float, float]] | None] = {

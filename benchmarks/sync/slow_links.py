@@ -160,7 +160,7 @@ def run_ours(
     campaign: Campaign, bed: Bed, strategy: str, seed: int
 ) -> tuple[list[dict[str, Any]], Meter]:
     """Run Coterie with one agent per host, and return its events and the meter."""
-    from coterie.runs.event_log import read
+    from coterie.runs.log.event_log import read
 
     with TemporaryDirectory() as name, Meter(bed).running() as meter:
         folder = Path(name)
@@ -192,7 +192,7 @@ def run_ours(
 
 
 def await_endpoint(events: Path, key: Path, host: subprocess.Popen[str]) -> str:
-    from coterie.runs.event_log import read
+    from coterie.runs.log.event_log import read
 
     while host.poll() is None:
         if key.exists() and events.exists() and (found := read(events)):

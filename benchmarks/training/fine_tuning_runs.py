@@ -24,7 +24,7 @@ from benchmarks import ROOT
 from benchmarks.common.ranks import Meter, Place, free_port
 from benchmarks.testbed import Bed, Host, testbed
 from coterie.config.job import load_job
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 EXAMPLE = ROOT / "examples" / "20_fine_tuning"
 JOB_FILES = {"gpt2": "gpt2.yaml", "lora": "gpt2_lora.yaml", "images": "images.yaml"}

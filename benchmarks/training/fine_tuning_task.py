@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from coterie.config.job import Job, load_job
-from coterie.tasks.passes import Transformed
+from coterie.tasks.datasets.passes import Transformed
 from coterie.training.random_state import initial_seed
 from coterie.training.sample_order import EpochNumberedOrder
 

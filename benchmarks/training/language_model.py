@@ -31,7 +31,7 @@ from benchmarks.common.data import data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.training.fine_tuning_runs import Cell, run_job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
 

@@ -36,7 +36,7 @@ from safetensors.numpy import load_file
 from benchmarks import ROOT
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.testbed import Bed, Host, testbed
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 TASK = "benchmarks.training.large_state_task"
 COTERIE = [sys.executable, "-m", "coterie.cli"]

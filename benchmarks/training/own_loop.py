@@ -28,7 +28,7 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import Throttle, make_throttles
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 SCRIPTS = Path(__file__).resolve().with_name("scripts")
 SPEEDS = (4, 2, 1)

@@ -24,8 +24,8 @@ import coterie
 from benchmarks import ROOT
 from benchmarks.common.report import make_parser, print_table
 from coterie.cli import app
-from coterie.runs.audit import audit as audit_events
-from coterie.runs.event_log import EventLog, StoredEvents
+from coterie.runs.log.audit import audit as audit_events
+from coterie.runs.log.event_log import EventLog, StoredEvents
 
 Work = Callable[[], object]
 NUM_STEPS = 10

@@ -42,8 +42,8 @@ from benchmarks.common.report import Results, make_parser, print_table, progress
 from benchmarks.training import small_networks
 from coterie.config.job import load_job
 from coterie.machine.torch_import import LARGE_BLOCK_BYTES, reuse_freed_memory
-from coterie.runs.audit import audit
-from coterie.runs.event_log import read
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import read
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
 

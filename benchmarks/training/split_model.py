@@ -56,11 +56,11 @@ from benchmarks.training.split_model_runs import (
     enforced_testbed,
 )
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained import load_tokenizer
-from coterie.serving.hub import download
-from coterie.shards.weights import ModelSource, open_weights, trained_tensors
-from coterie.shards.weights_files import TensorFiles
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.data.pretrained.hub import download
+from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.weights import ModelSource, open_weights, trained_tensors
+from coterie.data.pretrained.weights_files import TensorFiles
+from coterie.tasks.fine_tuning import LanguageModel
 
 AGENTS = (*CORES,)
 NUM_TRAIN, NUM_VALIDATION = 512, 4

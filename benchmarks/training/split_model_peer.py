@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.tasks.fine_tuning import LanguageModel
 
 
 def shard_with_fsdp(model: Any) -> None:

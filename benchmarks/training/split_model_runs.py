@@ -20,7 +20,7 @@ import yaml
 from benchmarks.common.report import Row
 from benchmarks.testbed import Bed, Host, testbed
 from coterie.launch.stage_agent import SERVICES
-from coterie.runs.event_log import follow
+from coterie.runs.log.event_log import follow
 
 COORDINATOR = "coordinator"
 ENV = {"HF_HUB_OFFLINE": "1"}  # Hosts have no internet access, and share the cache.

@@ -28,7 +28,7 @@ from benchmarks.common.data import data_file
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.operations.second_machine import download_model
 from benchmarks.training.language_model import GSM8K, MODELS
-from coterie.runs.event_log import follow, read
+from coterie.runs.log.event_log import follow, read
 
 TASK = Path(__file__).with_name("scripts") / "short_run.py"
 PLAIN_LORA = TASK.with_name("prepare_lora.py")

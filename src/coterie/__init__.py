@@ -23,39 +23,40 @@ from coterie.errors import (
     NonFiniteError,
     StrategyError,
     TrainingError,
+    Unavailable,
     UserCodeError,
 )
 from coterie.former_modules import add_former_modules
 from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
-    from coterie.agents.user_loop.api import join
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
     from coterie.launch.train import train
     from coterie.monitor.keras_callbacks import KerasCallbacks
-    from coterie.serving.load import load
+    from coterie.scripts.user_loop.api import join
+    from coterie.serving.loading.load import load
     from coterie.sync.codecs import ErrorFeedback, Fp16, Int8
     from coterie.sync.exchange import Reduce
     from coterie.sync.outer_optimizers import Outer
     from coterie.sync.parser import parse
     from coterie.sync.strategy import chain
     from coterie.sync.transforms import Clip, Every, Only
-    from coterie.tasks.autoencoder import Autoencoder
-    from coterie.tasks.clusters import Clusters, GaussianMixture, KMeans, PerCentre
-    from coterie.tasks.contrastive import Contrastive
+    from coterie.tasks.datasets.passes import Streamed, Transformed
     from coterie.tasks.keras import KerasNet
     from coterie.tasks.lightning import Lightning
     from coterie.tasks.multi_agent import IPPO, MAPPO, SelfPlay
-    from coterie.tasks.multitask import MultiTask
+    from coterie.tasks.multi_task.tables import Table
+    from coterie.tasks.multi_task.task import MultiTask
     from coterie.tasks.outputs import own_loss
-    from coterie.tasks.passes import Streamed, Transformed
     from coterie.tasks.prototypes import Prototypes
     from coterie.tasks.reinforcement import DQN, PPO, SAC
     from coterie.tasks.reinforcement.table_task import SARSA, QLearning
     from coterie.tasks.sharing.loading import shared_dataset
     from coterie.tasks.supervised import Supervised
-    from coterie.tasks.tables import Table
+    from coterie.tasks.unsupervised.autoencoder import Autoencoder
+    from coterie.tasks.unsupervised.clusters import Clusters, GaussianMixture, KMeans, PerCentre
+    from coterie.tasks.unsupervised.contrastive import Contrastive
 
 __all__ = [
     "DQN",
@@ -99,6 +100,7 @@ __all__ = [
     "Table",
     "TrainingError",
     "Transformed",
+    "Unavailable",
     "UserCodeError",
     "__version__",
     "chain",
@@ -121,33 +123,33 @@ except metadata.PackageNotFoundError:
     __version__ = "0+unknown"  # a checkout that was never installed
 
 _LAZY_NAMES = {
-    "agents.user_loop.api": ("join",),
+    "scripts.user_loop.api": ("join",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),
     "launch.train": ("train",),
     "monitor.keras_callbacks": ("KerasCallbacks",),
-    "serving.load": ("load",),
+    "serving.loading.load": ("load",),
     "sync.codecs": ("ErrorFeedback", "Fp16", "Int8"),
     "sync.exchange": ("Reduce",),
     "sync.outer_optimizers": ("Outer",),
     "sync.parser": ("parse",),
     "sync.strategy": ("chain",),
     "sync.transforms": ("Clip", "Every", "Only"),
-    "tasks.autoencoder": ("Autoencoder",),
-    "tasks.clusters": ("Clusters", "GaussianMixture", "KMeans", "PerCentre"),
-    "tasks.contrastive": ("Contrastive",),
+    "tasks.unsupervised.autoencoder": ("Autoencoder",),
+    "tasks.unsupervised.clusters": ("Clusters", "GaussianMixture", "KMeans", "PerCentre"),
+    "tasks.unsupervised.contrastive": ("Contrastive",),
     "tasks.keras": ("KerasNet",),
     "tasks.lightning": ("Lightning",),
     "tasks.multi_agent": ("IPPO", "MAPPO", "SelfPlay"),
-    "tasks.multitask": ("MultiTask",),
+    "tasks.multi_task.task": ("MultiTask",),
     "tasks.outputs": ("own_loss",),
-    "tasks.passes": ("Streamed", "Transformed"),
+    "tasks.datasets.passes": ("Streamed", "Transformed"),
     "tasks.prototypes": ("Prototypes",),
     "tasks.reinforcement": ("DQN", "PPO", "SAC"),
     "tasks.reinforcement.table_task": ("QLearning", "SARSA"),
     "tasks.sharing.loading": ("shared_dataset",),
     "tasks.supervised": ("Supervised",),
-    "tasks.tables": ("Table",),
+    "tasks.multi_task.tables": ("Table",),
 }
 _MODULES = {name: f"coterie.{module}" for module, names in _LAZY_NAMES.items() for name in names}
 

@@ -43,6 +43,12 @@ class Aborted(CoterieError):
     """A synchronisation was aborted because an agent left. The contribution is kept and retried."""
 
 
+class Unavailable(CoterieError):
+    """The model cannot take a request at the moment."""
+
+    retry_after_s = 1
+
+
 class KnowledgeUpdateError(CoterieError):
     """A knowledge update is unreadable, does not fit the student or would harm it."""
 

@@ -7,10 +7,65 @@ import sys
 from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
-from importlib.util import resolve_name
+from importlib.util import find_spec, resolve_name
 from types import ModuleType
 
-# Each module, and the former modules whose contents it holds. A leading dot means the same package.
+# The modules and packages that have moved from one package to another and kept their names.
+MOVED = {
+    ("agents", "scripts"): "adapters ranks relaunch user_loop",
+    ("agents.adapters", "machine"): "import_hooks",
+    ("cli", "cli.deployment"): (
+        "containers deploy deploy_commands deploy_kubernetes deploy_options"
+    ),
+    ("cli", "cli.inspection"): "dashboard inspect_run runs",
+    ("cli", "cli.machines"): ("cache doctor invite_codes join join_code machine_options pairings"),
+    ("cli", "cli.models"): (
+        "chat evaluate model_options predict serve serve_options serve_ray serve_split"
+    ),
+    ("cli", "cli.planning"): "plan plan_model",
+    ("cli", "cli.training"): "data_job finetune init script_arguments train",
+    ("data", "data.pretrained"): ("base_model model_cache model_files received_models"),
+    ("data", "llm"): "chat_examples chat_template chats",
+    ("runs", "runs.checkpoints"): (
+        "best_weights checkpoint checkpoint_writer draft_file failure_rate file_data manifest "
+        "pieces staged_files stored_weights weights_file"
+    ),
+    ("runs", "runs.folder"): (
+        "backup_folder backup_job find_run liveness overview requests run_folder run_lock"
+    ),
+    ("runs", "runs.log"): ("audit event_log event_text events plan_text process_logs"),
+    ("serving", "data.pretrained"): "hub",
+    ("serving", "llm"): "generation",
+    ("serving", "serving.exports"): "export export_folder export_split",
+    ("serving", "serving.inputs"): (
+        "choose_preprocessing extra_column input_forms longest_input made_up_inputs preprocessing"
+        " raw_tables"
+    ),
+    ("serving", "serving.loading"): "adapter_folder language_run load open source",
+    ("serving", "serving.models"): (
+        "conversation huggingface language_model model policy sentence_embeddings torch_model"
+    ),
+    ("serving", "serving.outputs"): ("class_predictions evaluate_file predictions scores"),
+    ("serving.http.openai_api", "llm"): "tool_calls",
+    ("serving.stages", "stages.generation"): "packed_head shard_runner",
+    ("shards", "data.pretrained"): "weights weights_cache weights_files weights_hub",
+    ("shards", "llm"): "frozen stored_layout",
+    ("tasks", "tasks.building"): "allowed_calls kinds references table_task",
+    ("tasks", "tasks.datasets"): "arrays columns data_signature passes samples",
+    ("tasks", "tasks.multi_task"): "interference network tables weighing",
+    ("tasks", "tasks.unsupervised"): "autoencoder clusters contrastive measures views",
+    ("tasks.language_model", "llm"): "attention loss model packing seeds",
+}
+RENAMED = {
+    "agents.process": "launch.agent_process",
+    "serving.generation.load": "serving.loading.load_engine",
+    "serving.stages.generation_stage": "stages.generation.stage",
+    "serving.stages.generation_wire": "stages.generation.wire",
+    "tasks.language_model.task": "tasks.fine_tuning",
+    "tasks.multitask": "tasks.multi_task.task",
+}
+# Each module, by any of its paths, and the former modules whose contents it holds. A leading dot
+# means the same package.
 FORMER = {
     "agents.group.fragment_merger": ".held_fragment",
     "agents.group.parameter_server": ".round_aggregator",
@@ -187,14 +242,42 @@ FORMER = {
     "transport.data.process_group": ".gloo .silent_connections",
     "transport.data.relay": ".relay_collectives",
 }
-PACKAGES = ("engines.federation", "engines.in_process")
+PACKAGES = ("engines.federation", "engines.in_process", "tasks.language_model")
+NEW_PATHS = RENAMED | {
+    f"{former}.{name}": f"{package}.{name}"
+    for (former, package), names in MOVED.items()
+    for name in names.split()
+}
+
+
+def current_path(name: str) -> str:
+    """Return today's path of a module below `coterie`.
+
+    >>> current_path("agents.user_loop.api"), current_path("config.job")
+    ('scripts.user_loop.api', 'config.job')
+    """
+    if name in NEW_PATHS:
+        return NEW_PATHS[name]
+    package, dot, module = name.rpartition(".")
+    return f"{current_path(package)}.{module}" if dot else name
+
+
+def stored_path(module: str) -> str:
+    """Return the path by which jobs refer to a module, so that a move does not change a job.
+
+    >>> stored_path("coterie.tasks.unsupervised.clusters")
+    'coterie.tasks.clusters'
+    """
+    formers = (f"coterie.{old}" for old, new in NEW_PATHS.items() if module == f"coterie.{new}")
+    return next(formers, module)
 
 
 def _replacements() -> dict[str, list[str]]:
-    found: dict[str, list[str]] = {}
+    found = {former: [module] for former, module in NEW_PATHS.items()}
     for module, formers in FORMER.items():
         for former in formers.split():
-            found.setdefault(resolve_name(former, module.rpartition(".")[0]), []).append(module)
+            name = resolve_name(former, module.rpartition(".")[0])
+            found.setdefault(name, []).append(current_path(module))
     return found
 
 
@@ -202,7 +285,7 @@ MODULES = _replacements()
 
 
 class FormerModules(MetaPathFinder, Loader):
-    """Imports a former module as a view of the modules that replace it.
+    """Imports a former module as the moved module, or as a view of those that replace it.
 
     >>> import coterie
     >>> from coterie.engines.train import train
@@ -214,11 +297,23 @@ class FormerModules(MetaPathFinder, Loader):
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         package, _, name = fullname.partition(".")
-        if package != "coterie" or (name not in MODULES and name not in PACKAGES):
+        if package != "coterie":
             return None
-        return ModuleSpec(fullname, self, is_package=name in PACKAGES)
+        if name in PACKAGES or (name in MODULES and name not in NEW_PATHS):
+            return ModuleSpec(fullname, self, is_package=name in PACKAGES)
+        current = current_path(name)
+        moved = find_spec(f"coterie.{current}") if current != name else None
+        if moved is None:
+            return None
+        is_package = moved.submodule_search_locations is not None
+        return ModuleSpec(fullname, self, loader_state=moved.name, is_package=is_package)
 
     def exec_module(self, module: ModuleType) -> None:
+        spec = module.__spec__
+        # A package stays a view, or Python would load its files again under their former paths.
+        if spec and spec.loader_state and spec.submodule_search_locations is None:
+            sys.modules[spec.name] = importlib.import_module(spec.loader_state)
+            return
         for name in MODULES.get(module.__name__.removeprefix("coterie."), ()):
             contents = vars(importlib.import_module(f"coterie.{name}"))
             vars(module).update({k: v for k, v in contents.items() if not k.startswith("__")})

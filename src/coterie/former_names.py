@@ -84,8 +84,8 @@ NAMES: Mapping[str, Renames] = {
         "gathered": "build_affinity_graph",
     },
     "coterie.sync": {"Law": "AggregationRule", "Piece": "Transform", "WORDS": "TRANSFORMS"},
-    "coterie.tasks.network": {"Gated": "GatedHead", "Picked": "CrossStitchHead"},
-    "coterie.tasks.weighing": {
+    "coterie.tasks.multi_task.network": {"Gated": "GatedHead", "Picked": "CrossStitchHead"},
+    "coterie.tasks.multi_task.weighing": {
         "Conflict": "GradientConflictRule",
         "Fixed": "FixedWeights",
         "Weighing": "LossWeighting",

@@ -19,8 +19,8 @@ from coterie.config.job import load_job
 from coterie.coordinator.files import backup
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.errors import CoterieError
-from coterie.runs import checkpoint
-from coterie.runs.backup_folder import BackupFolder
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.folder.backup_folder import BackupFolder
 from tests.support.fetch_channel import FetchChannel
 
 RUN = Path("runs/rows")

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.agents import process
 from coterie.config.job import parse_job
 from coterie.errors import JobError
+from coterie.launch import agent_process as process
 from coterie.stages.open_pool import PoolSettings
-from coterie.tasks import table_task
-from coterie.tasks.allowed_calls import check_calls
-from coterie.tasks.kinds import load_task_data
+from coterie.tasks.building import table_task
+from coterie.tasks.building.allowed_calls import check_calls
+from coterie.tasks.building.kinds import load_task_data
 from coterie.tasks.sharing.loading import loading_with
 from coterie.tasks.sharing.receiver import is_remote
 from coterie.tasks.sharing.source import SampleSource

@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 from coterie.agents.files.models import ModelReceiver
 from coterie.cli import app
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
-from coterie.data.model_cache import transfer_lock
-from coterie.data.received_models import models_from, received_model
+from coterie.data.pretrained.model_cache import transfer_lock
+from coterie.data.pretrained.received_models import models_from, received_model
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import script_job
 from coterie.transport.fetch.files import FileInfo

@@ -15,7 +15,7 @@ from coterie.agents.shared_data import data_access
 from coterie.engines.processes.data_source import DataSourceProcess
 from coterie.errors import Aborted, JobError
 from coterie.leases import Lease
-from coterie.tasks.kinds import load_task_data
+from coterie.tasks.building.kinds import load_task_data
 from coterie.tasks.sharing.cache import ENTRY_BYTES
 from coterie.tasks.sharing.codec import decode
 from coterie.tasks.sharing.loading import loading_with

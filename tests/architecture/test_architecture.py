@@ -29,7 +29,7 @@ UNPICKLERS = {"pickle", "cPickle", "_pickle", "cloudpickle", "dill", "marshal", 
 RUNS_TEXT = {"eval", "exec"}
 TORCH_FREE = [
     "coterie",
-    "coterie.runs.checkpoint",
+    "coterie.runs.checkpoints.checkpoint",
     "coterie.cli",
     "coterie.combine",
     "coterie.config.job",
@@ -224,7 +224,7 @@ def test_only_transport_reaches_the_network(path: Path) -> None:
     # The tracker of memory lies there too, and sends nothing.
     network = r"torch\.distributed\b(?!\._tools\.mem_tracker)|zmq\b"
     # These modules watch or provide the `torch.distributed` of a user's script.
-    if re.search(r"adapters/(ddp|launcher)\.py$|agents/ranks/|torch_internals", path.as_posix()):
+    if re.search(r"adapters/(ddp|launcher)\.py$|scripts/ranks/|torch_internals", path.as_posix()):
         network = r"zmq\b"
     assert [name for name in reached if re.match(network, name)] == []
 
@@ -248,7 +248,8 @@ def test_importing_loads_neither_torch_nor_ray(name: str) -> None:
 @every_module
 def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
     """The wall clock may jump; waiting and measuring use a monotonic clock."""
-    if path.parent.name in ("runs", "restore"):  # The latter compares it with the times of files.
+    # Restoring a rank compares it with the times of files.
+    if where(path).startswith(("coterie/runs/", "coterie/scripts/ranks/restore/")):
         return
     read = [
         node.lineno

@@ -27,7 +27,7 @@ from coterie.machine.throttle import make_throttles
 from coterie.machine.resources import read_resources
 from coterie.machine.parent_process import die_with_parent
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.world import Device, Link, World
 
 pairs = torch.utils.data.TensorDataset(torch.eye(8, 2), torch.arange(8) % 2)

@@ -20,7 +20,7 @@ from benchmarks.faults.analysis import (
     thrown_away,
     typical_s,
 )
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 gaps = st.lists(st.floats(0.01, 2.0), min_size=3, max_size=20)
 

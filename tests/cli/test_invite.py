@@ -6,7 +6,8 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from coterie.cli import app, invite_codes
+from coterie.cli import app
+from coterie.cli.machines import invite_codes
 from coterie.config.job import load_job, parse_job
 from coterie.launch.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.cli.serve import serve_with_replicas
-from coterie.cli.serve_options import ServeOptions
+from coterie.cli.models.serve import serve_with_replicas
+from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
 
 

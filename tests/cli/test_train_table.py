@@ -19,10 +19,10 @@ from coterie.monitor.summary_table import summary_rows
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict
-from coterie.serving.input_forms import read_files
-from coterie.serving.open import open_model
-from coterie.tasks.columns import row_order_checksum
-from coterie.tasks.kinds import from_spec
+from coterie.serving.inputs.input_forms import read_files
+from coterie.serving.loading.open import open_model
+from coterie.tasks.building.kinds import from_spec
+from coterie.tasks.datasets.columns import row_order_checksum
 from tests.support.asgi import answer_of
 from tests.support.http_server import serving
 from tests.support.served_run import make_run

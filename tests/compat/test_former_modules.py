@@ -25,7 +25,7 @@ def test_a_module_that_was_split_has_the_names_of_all_parts():
     from coterie.engines.run_folder import RunResult, open_run_folder
 
     from coterie.launch import result
-    from coterie.runs import run_folder
+    from coterie.runs.folder import run_folder
 
     assert (RunResult, open_run_folder) == (result.RunResult, run_folder.open_run_folder)
 

@@ -8,8 +8,8 @@ import numpy as np
 
 from coterie.config.job import load_job
 from coterie.config.template import write_agent_job
+from coterie.tasks.building.references import resolve
 from coterie.tasks.environments import make_environments
-from coterie.tasks.references import resolve
 
 
 def test_without_a_task_it_is_cartpole(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import yaml
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 ROOT = Path(__file__).parents[2]
 IMAGE = os.environ.get("COTERIE_IMAGE", "")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coterie.runs.best_weights import BEST_FILE
+from coterie.runs.checkpoints.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly
 from tests.support.coordinator_harness import PER_SAMPLE_S, SCRIPT_JOB

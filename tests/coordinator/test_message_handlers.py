@@ -7,7 +7,7 @@ import pytest
 from coterie.config.user_code import digests
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised

@@ -7,7 +7,7 @@ from coterie.coordinator.rounds.script_shares import script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import restore_division
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from tests.support.coordinator_harness import SCRIPT_JOB, make_job
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.coordinator.rounds.schedule import issue_block
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from tests.support.coordinator_harness import SCRIPT_JOB

@@ -7,7 +7,7 @@ import pytest
 from coterie.coordinator.state.agents import EVICT_AFTER_S
 from coterie.coordinator.waits import REPORT_AFTER_S
 from coterie.planner.explain import describe_decisions, explain
-from coterie.runs.event_text import describe_event
+from coterie.runs.log.event_text import describe_event
 from coterie.transport.control import messages
 
 ENDLESS = {"epochs": 1e4}

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 import psutil
 import pytest
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from tests.support.deployments import FEDERATION, JOB, run_deploy
 
 SRUN = """#!/bin/bash

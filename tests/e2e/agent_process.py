@@ -12,8 +12,8 @@ from pathlib import Path
 
 import torch
 
-from coterie.agents import process
 from coterie.agents.runtime.executor import AgentTransports
+from coterie.launch import agent_process as process
 
 ALL: list[AgentTransports] = []  # kept, as peers may still connect to the store of an earlier run
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.runs import checkpoint
+from coterie.runs.checkpoints import checkpoint
 
 pytestmark = pytest.mark.processes
 EXAMPLE = Path(__file__).parents[2] / "examples" / "19_federated"

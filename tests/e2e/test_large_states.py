@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import load, load_file
 
 from coterie.config.job import Script
-from coterie.runs import checkpoint
-from coterie.runs.staged_files import STAGING_FOLDER
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.staged_files import STAGING_FOLDER
 from tests.conftest import JOB
 
 pytestmark = [pytest.mark.processes, pytest.mark.long]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from tests.conftest import JOB, TASK
 from tests.support.private_network import Command, Host, private_network
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from tests.conftest import TASK
 from tests.support.like_windows import LIKE_WINDOWS
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from tests.e2e.test_invitations import CODE
 from tests.support.private_network import private_network
 

@@ -17,7 +17,7 @@ import numpy as np
 import psutil
 import pytest
 
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from tests.support.served_run import infer, make_run, save_weights
 
 pytestmark = [

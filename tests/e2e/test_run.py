@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 pytestmark = pytest.mark.processes
 

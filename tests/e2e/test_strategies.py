@@ -18,7 +18,7 @@ from torch import Tensor
 
 from coterie.config.job import Job
 from coterie.engines.simulation import simulation
-from coterie.runs.events import Summary
+from coterie.runs.log.events import Summary
 from coterie.sync import fragments
 from coterie.sync.codecs import Codec, ErrorFeedback
 from coterie.sync.strategy import Strategy

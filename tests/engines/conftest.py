@@ -20,7 +20,7 @@ from coterie.agents.profiling import speed
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
-from coterie.runs.audit import Audit, audit
+from coterie.runs.log.audit import Audit, audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.world import Device, Link, World

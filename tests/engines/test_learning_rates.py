@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.simulation import SimulationResult
 from coterie.leases import Lease
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.lightning import Lightning, configured, scheduled
 from coterie.tasks.supervised import Supervised

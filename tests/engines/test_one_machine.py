@@ -9,8 +9,8 @@ import pytest
 from coterie.coordinator import state_cost
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.runs.audit import audit
-from coterie.runs.best_weights import BEST_FILE
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.log.audit import audit
 from coterie.transport.control import messages
 from tests.engines.conftest import LIMIT_S, job, setup, world
 

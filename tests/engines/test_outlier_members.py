@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 from coterie.agents.group.member import GroupMember
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World

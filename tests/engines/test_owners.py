@@ -16,8 +16,8 @@ from coterie.config.task_specs import MultiSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import SimulationResult
 from coterie.planner.explain import describe_decisions, explain
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log.audit import audit
 from coterie.tasks import MultiTask, Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder

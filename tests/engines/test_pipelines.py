@@ -15,7 +15,7 @@ from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.planner import decide
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.sync import recipes
 from coterie.sync.groups import Pipeline
 from coterie.sync.parser import parse

@@ -16,7 +16,7 @@ from coterie.config.job import load_job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.launch.train import train
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.tasks import MultiTask, Prototypes, Supervised, from_spec
 from coterie.training.learner import LearnerSetup
 from tests.engines.conftest import BATCH, INPUTS, NUM_TRAIN, job, world

@@ -12,7 +12,7 @@ import coterie
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import SimulationResult
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
 from tests.support.refusals import refusal

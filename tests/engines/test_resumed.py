@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator import lifecycle
 from coterie.engines.simulation.simulation import SimulationResult
-from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.serialization import pack_state, unpack_state

@@ -17,9 +17,9 @@ from coterie.engines.simulation.simulation import Simulation
 from coterie.errors import JobError
 from coterie.launch.train import train
 from coterie.leases import Lease
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.tasks import Autoencoder, Clusters, Contrastive, from_spec
-from coterie.tasks.clusters import GaussianMixture, KMeans, PerCentre
+from coterie.tasks.unsupervised.clusters import GaussianMixture, KMeans, PerCentre
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
 from tests.engines.conftest import BATCH, INPUTS, NUM_TRAIN, job, world

@@ -14,9 +14,9 @@ from torch.utils.data import TensorDataset
 from coterie.agents.runtime.file_sender import FileSender
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.runs import file_data
-from coterie.runs.best_weights import BEST_FILE
-from coterie.runs.file_data import blocks_of
+from coterie.runs.checkpoints import file_data
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.checkpoints.file_data import blocks_of
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.snapshot import MODEL_FILE
@@ -32,8 +32,8 @@ MODEL_BYTES = 4 * (WIDTH + 9) * WIDTH
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
     monkeypatch.setattr("coterie.transport.control.file_offers.MIN_OFFERED_BYTES", 1)
-    monkeypatch.setattr("coterie.runs.pieces.PIECE_BYTES", 4096)
-    monkeypatch.setattr("coterie.runs.pieces.SLOT_BYTES", 1024)
+    monkeypatch.setattr("coterie.runs.checkpoints.pieces.PIECE_BYTES", 4096)
+    monkeypatch.setattr("coterie.runs.checkpoints.pieces.SLOT_BYTES", 1024)
     monkeypatch.setattr("coterie.coordinator.state_cost.MAX_REQUEST_BYTES", 4096)
     monkeypatch.setattr("coterie.agents.runtime.file_sender.PIECES_PER_MESSAGE", 50)
     monkeypatch.setattr("coterie.agents.frozen_weights.MIN_FROZEN_BYTES", 1)

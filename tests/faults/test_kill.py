@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from coterie.machine.child_process import MAX_RESTARTS
-from coterie.runs.checkpoint import newest_checkpoint
+from coterie.runs.checkpoints.checkpoint import newest_checkpoint
 
 pytestmark = pytest.mark.processes
 

@@ -14,7 +14,7 @@ import pytest
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Bed, Host
 from benchmarks.testbed.links import why_unshaped
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 WHY = why_unshaped()
 pytestmark = [

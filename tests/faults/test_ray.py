@@ -15,7 +15,7 @@ from benchmarks.faults.ray_bed import SHORT, RayBed, ray_bed
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Host
 from benchmarks.testbed.links import why_unshaped
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 WHY = "Ray is not installed" if find_spec("ray") is None else why_unshaped()
 pytestmark = [

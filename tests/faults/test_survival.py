@@ -12,7 +12,7 @@ import psutil
 import pytest
 import zmq
 
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 from coterie.transport.control.encoding import encode
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import RoundAborted, RoundReport, StateChunk

@@ -9,8 +9,8 @@ from coterie.federation.guest import Guest
 from coterie.federation.messages import FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import from_bytes, to_bytes
-from coterie.runs import checkpoint
-from coterie.runs.event_log import read
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.log.event_log import read
 from tests.support.federations import SmallFederation, small_job, small_task
 
 MODULE = SmallFederation.__module__

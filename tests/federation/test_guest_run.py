@@ -10,7 +10,7 @@ from coterie.federation.guest_run import MEMORY_FILE, GuestRun
 from coterie.federation.messages import TO_GUEST, FinalModel, Train, decode, encode
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
-from coterie.runs import checkpoint
+from coterie.runs.checkpoints import checkpoint
 from coterie.training.serialization import unpack_state
 from tests.support.federations import SmallFederation, net, samples
 

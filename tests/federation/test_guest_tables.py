@@ -14,8 +14,8 @@ from coterie.federation.owner import OwnerAgent
 from coterie.federation.shared_values import to_bytes
 from coterie.federation.terms import describe_terms
 from coterie.runs.signature import Signature
-from coterie.serving.open import open_model
-from coterie.serving.raw_tables import federated_task
+from coterie.serving.inputs.raw_tables import federated_task
+from coterie.serving.loading.open import open_model
 
 COLUMNS = [{"name": "age", "bins": [0, 100]}, {"name": "smoker", "categories": ["no", "Average"]}]
 TASK = {"kind": "table", "test": "owner.csv", "label": "y", "classes": ["a", "b"]}

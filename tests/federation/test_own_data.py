@@ -8,8 +8,8 @@ from coterie.config.privacy import Privacy
 from coterie.errors import JobError
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
-from coterie.tasks.autoencoder import Autoencoder
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.unsupervised.autoencoder import Autoencoder
 from tests.support.federations import small_job
 
 CLASSES = torch.tensor([0, 1])

@@ -11,7 +11,7 @@ import coterie
 from coterie.errors import CoterieError
 from coterie.federation.messages import SecureStep
 from coterie.federation.private_rounds import Suspects
-from coterie.runs import checkpoint
+from coterie.runs.checkpoints import checkpoint
 from coterie.sync.privacy import mechanism
 from tests.support.federations import SmallFederation, net, samples, small_task
 

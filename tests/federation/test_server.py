@@ -7,7 +7,7 @@ import torch
 import coterie
 from coterie.errors import CoterieError
 from coterie.monitor.run_view import read_run_view
-from coterie.runs.overview import delete_run, overview_of
+from coterie.runs.folder.overview import delete_run, overview_of
 from tests.support.federations import LR, net, samples, small_task
 
 

@@ -36,7 +36,7 @@ from coterie.knowledge.exchange import (
 from coterie.knowledge.prototype_sharing import PrototypeSharing
 from coterie.knowledge.transfer_method import Change, LossChange
 from coterie.knowledge.update_store import ReceivedUpdates
-from coterie.runs.event_log import EventLog
+from coterie.runs.log.event_log import EventLog
 from coterie.sync.codecs import Int8
 from tests.knowledge.conftest import Make, samples
 

@@ -10,7 +10,7 @@ import pytest
 from coterie.config.job import Job, load_job, parse_job
 from coterie.errors import CheckpointError, CoterieError, JobError, StrategyError
 from coterie.launch.choose_trainer import RunResult, launch
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 MODULE = """
 import torch

@@ -22,8 +22,8 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
 from coterie.errors import JobError
 from coterie.launch.image_job import image_job
+from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.images import images_task, prepare_image
-from coterie.tasks.kinds import from_spec
 
 COLOURS = {"no": (200, 0, 0), "007": (0, 0, 200)}  # YAML would read neither name as a text
 

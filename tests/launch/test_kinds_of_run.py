@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import coterie
-from coterie.agents.user_loop.tracked_script import open_run
 from coterie.config.cluster import load_cluster
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import parse_job
@@ -22,10 +21,12 @@ from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
 from coterie.launch.choose_trainer import launch
 from coterie.launch.federate import launch_federation
-from coterie.runs import checkpoint, recorder
-from coterie.runs.event_log import read
-from coterie.runs.overview import overview_of
-from coterie.runs.requests import send_request
+from coterie.runs import recorder
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.folder.overview import overview_of
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log.event_log import read
+from coterie.scripts.user_loop.tracked_script import open_run
 from tests.support.federations import LR, SmallFederation, net, samples
 
 ROOT = Path(__file__).resolve().parents[2]

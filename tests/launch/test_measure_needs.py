@@ -5,7 +5,7 @@ from torch import nn
 from coterie.config.job import load_job
 from coterie.deploy.needs import MIB
 from coterie.launch.measure_needs import batch_memory_bytes, measure_serving, measure_training
-from coterie.serving.open import open_model
+from coterie.serving.loading.open import open_model
 from tests.support.deployments import JOB
 
 

@@ -16,8 +16,8 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import Job, parse_job
 from coterie.engines.simulation.faults import Fault
 from coterie.launch.separate_tasks import ComputeCost, train_separate_tasks
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log.audit import audit
 from coterie.runs.recorder import RunRecorder
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

@@ -23,13 +23,14 @@ from coterie.errors import CheckpointError, JobError, TrainingError
 from coterie.launch.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
 from coterie.planner.explain import describe_decisions, explain
-from coterie.runs import checkpoint, recorder
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import CheckpointWriter
-from coterie.runs.event_log import EventLog, read
-from coterie.runs.failure_rate import MIN_INTERVAL_S
+from coterie.runs import recorder
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointWriter
+from coterie.runs.checkpoints.failure_rate import MIN_INTERVAL_S
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import EventLog, read
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.requests import send_request
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder

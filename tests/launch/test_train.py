@@ -18,11 +18,11 @@ from coterie.config.task_specs import MultiSpec
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import RunResult
 from coterie.launch.train import reference_to, train
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 from coterie.tasks import Autoencoder
-from coterie.tasks.multitask import MultiTask
+from coterie.tasks.multi_task.task import MultiTask
+from coterie.tasks.multi_task.weighing import DWA
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.weighing import DWA
 from tests.support.refusals import refusal
 
 INPUTS = torch.randn(20, 3, generator=torch.Generator().manual_seed(1))

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 SCRIPTS = Path(__file__).with_name("hf_scripts")
 FORKS = multiprocessing.get_context("forkserver")
 PRELOADED = [
-    *(__name__, "coterie.cli", "coterie.agents.process", "transformers.trainer"),
+    *(__name__, "coterie.cli", "coterie.launch.agent_process", "transformers.trainer"),
     *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
 ]
 COMPARED = ("step", "eval_loss", "grad_norm", "learning_rate", "average")

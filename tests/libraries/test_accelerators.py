@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from coterie.shards.frozen import freeze
+from coterie.llm.frozen import freeze
 from coterie.stages.worker import StageContext
 from tests.libraries import test_split_generation as generation
 from tests.libraries import test_split_training as training

@@ -6,11 +6,11 @@ import json
 
 import pytest
 
-from coterie.data.chat_examples import IGNORED, load_examples, tokenize_file
-from coterie.data.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
-from coterie.data.pretrained import load_config, load_tokenizer, pretrained_errors
+from coterie.data.pretrained.loading import load_config, load_tokenizer, pretrained_errors
 from coterie.errors import JobError
-from coterie.serving import huggingface
+from coterie.llm.chat_examples import IGNORED, load_examples, tokenize_file
+from coterie.llm.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
+from coterie.serving.models import huggingface
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")

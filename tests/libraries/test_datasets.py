@@ -12,8 +12,8 @@ from torch import nn, optim
 from torch.utils.data import DataLoader, TensorDataset
 
 import coterie
-from coterie.agents.user_loop.api import SingleAgent
-from coterie.tasks.passes import Streamed, as_map_style
+from coterie.scripts.user_loop.api import SingleAgent
+from coterie.tasks.datasets.passes import Streamed, as_map_style
 
 datasets = pytest.importorskip("datasets", reason="make test-libraries installs it")
 

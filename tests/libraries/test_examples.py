@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coterie.runs.audit import audit
+from coterie.runs.log.audit import audit
 
 pytestmark = pytest.mark.processes
 

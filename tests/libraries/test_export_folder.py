@@ -15,9 +15,9 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.errors import JobError
-from coterie.serving.export_folder import export_folder
-from coterie.serving.load import load_trained
-from coterie.serving.source import Source
+from coterie.serving.exports.export_folder import export_folder
+from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.source import Source
 from tests.libraries.test_serving import save
 from tests.libraries.tiny_models import ADAMW, bert, gpt2, pad, texts, transformers
 

@@ -15,13 +15,14 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.config.job import load_job
+from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.launch.split_choice import is_split
+from coterie.llm.model import adapter_weights, load_base, with_adapter
 from coterie.model_split import Shard
-from coterie.runs import checkpoint
-from coterie.serving import export_split, language_run
+from coterie.runs.checkpoints import checkpoint
+from coterie.serving.exports import export_split
+from coterie.serving.loading import language_run
 from coterie.shards.causal_lm import ShardOptions, build_shard
-from coterie.shards.weights import ModelSource, open_weights
-from coterie.tasks.language_model.model import adapter_weights, load_base, with_adapter
 from coterie.training.sharded_state import ShardedState
 from tests.libraries.test_export_adapter import export
 from tests.libraries.test_language_model import TOKENS, peft, root, spec, tiny, transformers

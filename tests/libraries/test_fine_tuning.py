@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.runs.audit import audit
-from coterie.runs.event_log import read
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import read
 from tests.libraries.test_examples import EXAMPLES, PATIENCE_S, output
 from tests.libraries.test_serving import WORDS, save, transformers
 

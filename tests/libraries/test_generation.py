@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 import torch
 
+from coterie.data.pretrained import hub
 from coterie.errors import JobError
-from coterie.serving import hub
-from coterie.serving.generation import choose_runner, linear, packed_runner
-from coterie.serving.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
-from coterie.serving.generation.engine import Engine, EngineOptions
-from coterie.serving.generation.load import load_engine
-from coterie.serving.generation.request import ContextExceeded, GenerationError, Request, Sampling
-from coterie.serving.generation.text import TextStream, token_bytes
+from coterie.llm.generation import choose_runner, linear, packed_runner
+from coterie.llm.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
+from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.generation.request import ContextExceeded, GenerationError, Request, Sampling
+from coterie.llm.generation.text import TextStream, token_bytes
+from coterie.serving.loading.load_engine import load_engine
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
 tokenizers = pytest.importorskip("tokenizers")

@@ -13,11 +13,11 @@ import pytest
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.api import SingleAgent
-from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.agents.user_loop.shared_loader import SharedLoader
-from coterie.agents.user_loop.wrappers import PreparedObjects
+from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.dry_run import setup_from_script
+from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
+from coterie.scripts.user_loop.shared_loader import SharedLoader
+from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.tasks.outputs import own_loss
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner

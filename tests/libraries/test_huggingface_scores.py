@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError
-from coterie.tasks.kinds import validate_task
+from coterie.tasks.building.kinds import validate_task
 from coterie.tasks.outputs import own_loss
 from coterie.tasks.supervised import Supervised
 from tests.libraries.tiny_models import (

@@ -17,16 +17,17 @@ import coterie
 from coterie.cli import app
 from coterie.config.job import Job, load_job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data import base_model
+from coterie.data.pretrained import base_model
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import launch
-from coterie.serving.generation.packed_runner import PackedRunner
-from coterie.serving.load import load_trained
-from coterie.serving.source import Source
-from coterie.tasks.language_model import loss, task
-from coterie.tasks.language_model.attention import enable_packing, is_packed
-from coterie.tasks.language_model.packing import count_labels
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.llm import loss
+from coterie.llm.attention import enable_packing, is_packed
+from coterie.llm.generation.packed_runner import PackedRunner
+from coterie.llm.packing import count_labels
+from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.source import Source
+from coterie.tasks import fine_tuning as task
+from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
 from tests.libraries.tiny_models import IGNORED, NUM_TOKENS, SGD, SIZES, transformers

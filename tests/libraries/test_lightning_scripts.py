@@ -5,8 +5,8 @@ import csv
 import pytest
 import torch
 
-from coterie.agents.user_loop.group_agent import GroupAgent
-from tests.agents.user_loop.test_script import (
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from tests.scripts.user_loop.test_script import (
     MEMBERSHIP,
     STOP,
     Orders,

@@ -17,18 +17,18 @@ import torch
 from typer.testing import CliRunner
 
 from coterie.cli import app as cli
+from coterie.llm.generation import engine, sampling
 from coterie.serving import async_engine
-from coterie.serving.generation import engine, sampling
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.body import BodyReader
-from coterie.serving.open import open_model
+from coterie.serving.loading.open import open_model
+from coterie.serving.loading.source import Source
 from coterie.serving.replicas.front import FrontApp
 from coterie.serving.replicas.joined import open_sent
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.replica import respond
-from coterie.serving.source import Source
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import CallAnswerer, CallServer, send_part

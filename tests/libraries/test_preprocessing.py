@@ -15,15 +15,15 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.errors import JobError
-from coterie.serving.export import export_model
-from coterie.serving.export_folder import export_folder
+from coterie.serving.exports.export import export_model
+from coterie.serving.exports.export_folder import export_folder
 from coterie.serving.http.app import ServingApp
-from coterie.serving.input_forms import read_files
-from coterie.serving.load import load_trained
-from coterie.serving.longest_input import longest_input
-from coterie.serving.open import open_model
-from coterie.serving.sentence_embeddings import pool
-from coterie.serving.source import Source
+from coterie.serving.inputs.input_forms import read_files
+from coterie.serving.inputs.longest_input import longest_input
+from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.open import open_model
+from coterie.serving.loading.source import Source
+from coterie.serving.models.sentence_embeddings import pool
 from tests.libraries.tiny_models import bert, gpt2, transformers
 from tests.support.asgi import ask
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from coterie.agents.adapters.install import watch_imports
-from coterie.agents.adapters.patching import AdaptedScript, current_script
 from coterie.errors import JobError
+from coterie.scripts.adapters.install import watch_imports
+from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from tests.support.refusals import refusal
 from tests.support.script_threads import STOP, group, run_agents, steps
 

@@ -18,10 +18,10 @@ from coterie.agents.files.run_files import RunFiles
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
-from coterie.data.base_model import pinned
-from coterie.shards import weights_hub
+from coterie.data.pretrained import weights_hub
+from coterie.data.pretrained.base_model import pinned
+from coterie.llm.model import load_base, load_base_tokenizer
 from coterie.tasks.image_models import build_image_model
-from coterie.tasks.language_model.model import load_base, load_base_tokenizer
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
 from tests.support.fetch_channel import FetchChannel, use_cache
 from tests.support.private_network import private_network

@@ -9,9 +9,9 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.serving.choose_batching import generator_batching
-from coterie.serving.export import export_model
-from coterie.serving.open import open_model
-from coterie.serving.predictions import predict_all
+from coterie.serving.exports.export import export_model
+from coterie.serving.loading.open import open_model
+from coterie.serving.outputs.predictions import predict_all
 
 transformers = pytest.importorskip("transformers")
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from coterie.data.model_cache import cached_models
-from coterie.data.received_models import models_from
+from coterie.data.pretrained import weights_files
+from coterie.data.pretrained.model_cache import cached_models
+from coterie.data.pretrained.received_models import models_from
+from coterie.data.pretrained.weights import ModelSource, cached_tensors, open_weights
 from coterie.errors import CheckpointError, JobError
-from coterie.shards import weights_files
-from coterie.shards.weights import ModelSource, cached_tensors, open_weights
 from coterie.stages import weights as service
 from coterie.stages.pool import in_process_agent
 from tests.libraries.test_language_model import tiny

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.agents.adapters.install import watch_imports
+from coterie.scripts.adapters.install import watch_imports
 from tests.support.losses import LOSSES, make_model, make_samples, with_labels
 from tests.support.shared_losses import (
     NUM_SAMPLES,

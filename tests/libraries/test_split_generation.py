@@ -14,23 +14,23 @@ from typer.testing import CliRunner
 
 from coterie.cli import app as cli
 from coterie.config.language_model import LoraSpec
+from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CheckpointError, JobError
+from coterie.llm.generation import linear, packed_runner
+from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.request import GenerationError, Request, Sampling
+from coterie.llm.model import adapter_weights, with_adapter
 from coterie.model_split import StageMachine
 from coterie.planner.split import memory
-from coterie.serving.generation import linear, packed_runner
-from coterie.serving.generation.engine import Engine
-from coterie.serving.generation.request import GenerationError, Request, Sampling
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
 from coterie.serving.stages import generation_keeper, generation_service
 from coterie.serving.stages.generation_keeper import SplitSettings
 from coterie.serving.stages.generation_service import GenerationService
-from coterie.serving.stages.generation_stage import GenerationStage
-from coterie.shards.weights import ModelSource
+from coterie.stages.generation.stage import GenerationStage
 from coterie.stages.pool import AgentPool, in_process_agent
 from coterie.stages.weights import WeightsService
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext
-from coterie.tasks.language_model.model import adapter_weights, with_adapter
 from tests.libraries.test_generation import tiny, words
 from tests.support.http_server import serving
 

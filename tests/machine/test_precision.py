@@ -8,8 +8,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import coterie
-from coterie.agents.user_loop.api import SingleAgent
 from coterie.machine import precision
+from coterie.scripts.user_loop.api import SingleAgent
 
 
 def measured(monkeypatch: pytest.MonkeyPatch, relative_time: float) -> None:

@@ -59,7 +59,7 @@ def test_steps_are_the_same_to_the_bit(cls, monkeypatch, restored_classes):
 PROGRAM = """
 import sys
 from coterie.machine.torch_import import import_torch
-import_torch("coterie.agents.process")
+import_torch("coterie.launch.agent_process")
 import torch
 weight = torch.nn.Parameter(torch.ones(1))
 for cls in (torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD):
@@ -91,7 +91,7 @@ def test_no_other_module_uses_a_private_name_of_torch():
     )
     own = Path(internals.__file__)
     users = [p for p in own.parents[1].rglob("*.py") if private.search(p.read_text("utf-8"))]
-    assert set(users) <= {own, own.parents[1] / "tasks" / "allowed_calls.py"}  # it imports no torch
+    assert set(users) <= {own, own.parents[1] / "tasks/building/allowed_calls.py"}  # no import
 
 
 def test_batch_norm_is_the_base_of_all_batch_norm_layers():

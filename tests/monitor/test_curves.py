@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from coterie.monitor.curves import FIELDS, Curves, scalars
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 STORED = Path(__file__).parents[1] / "compat" / "version_1"
 

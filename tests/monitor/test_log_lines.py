@@ -10,7 +10,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.monitor.log_lines import follow, read_transcript
-from coterie.runs.process_logs import LogLine, append_line
+from coterie.runs.log.process_logs import LogLine, append_line
 
 EVENTS: list[dict[str, Any]] = [
     {"kind": "run", "name": "first"},

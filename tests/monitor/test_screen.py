@@ -23,7 +23,7 @@ from coterie.monitor.screen import (
 )
 from coterie.monitor.screen_state import MAX_EVENT_ROWS, ScreenState
 from coterie.monitor.summary_table import load_lines
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 Event = dict[str, Any]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.cli.train import ScriptOptions
+from coterie.cli.training.train import ScriptOptions
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch, script_job
 from coterie.planner.exact import approximation_notice

@@ -19,8 +19,9 @@ from coterie.coordinator.coordinator import Coordinator
 from coterie.errors import CheckpointError, CoterieError
 from coterie.monitor import knowledge_report, log_lines, run_view
 from coterie.planner import explain
-from coterie.runs import checkpoint, event_log
-from coterie.runs.audit import audit
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.log import event_log
+from coterie.runs.log.audit import audit
 
 STORED = Path(__file__).parents[1] / "compat" / "version_1"
 RUNS = [STORED / "digits/runs/digits", STORED / "drill/runs/drill", STORED / "scripts/runs/scripts"]

@@ -16,7 +16,7 @@ from coterie.config.cluster import Cluster, load_cluster, validate_cluster
 from coterie.config.job import Job, dump_job, load_job, parse_job
 from coterie.config.yaml_io import MAX_FILE_BYTES, read_yaml
 from coterie.errors import CheckpointError, JobError, StrategyError
-from coterie.runs import checkpoint, manifest
+from coterie.runs.checkpoints import checkpoint, manifest
 from coterie.sync.parser import parse
 from coterie.sync.recipes import RECIPE_NAMES, TRANSFORMS
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coterie.errors import CoterieError
-from coterie.runs import event_log
-from coterie.runs.event_log import BufferedEventLog, read
+from coterie.runs.log import event_log
+from coterie.runs.log.event_log import BufferedEventLog, read
 
 
 class Disk:

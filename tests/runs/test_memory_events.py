@@ -1,4 +1,4 @@
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents
 
 

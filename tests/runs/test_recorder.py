@@ -4,9 +4,9 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.runs import events
-from coterie.runs.event_log import read
-from coterie.runs.overview import overview_of
+from coterie.runs.folder.overview import overview_of
+from coterie.runs.log import events
+from coterie.runs.log.event_log import read
 from coterie.runs.recorder import RunRecorder
 
 SOURCE = Path(coterie.__file__).parent
@@ -18,7 +18,7 @@ def modules_with(pattern):
 
 
 def test_only_the_recorder_opens_the_log_and_ends_a_run():
-    assert modules_with(r"EventLog\(") == {"runs/event_log.py", "runs/recorder.py"}
+    assert modules_with(r"EventLog\(") == {"runs/log/event_log.py", "runs/recorder.py"}
     assert modules_with(r"events\.Stopped\(") == {"runs/recorder.py"}
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coterie.errors import CheckpointError
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.run_folder import check_run_meta
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.folder.run_folder import check_run_meta
 
 GROUP = {"round": 3, "num_steps": 3, "num_epochs": 0, "num_train": 9, "free": {"0": [[3, 9]]}}
 SEPARATE = {"round": 3, "steps": {"greek": 3}, "elapsed_s": 1.5}

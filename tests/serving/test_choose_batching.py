@@ -12,13 +12,13 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving import predictions
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.made_up_inputs import find_outputs
-from coterie.serving.preprocessing import read_tensors, transform_samples
+from coterie.serving.inputs.made_up_inputs import find_outputs
+from coterie.serving.inputs.preprocessing import read_tensors, transform_samples
+from coterie.serving.models.torch_model import TorchModel, name_outputs
+from coterie.serving.outputs import predictions
 from coterie.serving.stages.pipeline import StagedModel, stage_calls, with_batching
-from coterie.serving.torch_model import TorchModel, name_outputs
 from coterie.stages.wire import Message
 from tests.support.asgi import answer_of, ask
 

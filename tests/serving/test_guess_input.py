@@ -6,7 +6,7 @@ import pytest
 from torch import nn
 
 from coterie.errors import JobError
-from coterie.serving.open import guess_signature
+from coterie.serving.loading.open import guess_signature
 
 
 def test_first_layers_tell():

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.serving import predictions as held_out
+from coterie.serving.outputs import predictions as held_out
 
 
 def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):

@@ -11,7 +11,7 @@ from PIL import Image
 
 from coterie.data.images import ImageTransform, decode_image
 from coterie.errors import JobError
-from coterie.serving.open import open_model
+from coterie.serving.loading.open import open_model
 
 LEVELS = np.array([[0, 60, 120], [180, 240, 255]], np.uint8)
 GREY = Image.fromarray(LEVELS)

@@ -16,7 +16,7 @@ from coterie.cli import app
 from coterie.data.arrays import TensorSpec
 from coterie.data.sample_files import FileReader
 from coterie.errors import JobError
-from coterie.serving.input_forms import read_files
+from coterie.serving.inputs.input_forms import read_files
 
 ROWS = np.arange(12, dtype=np.float32).reshape(3, 1, 2, 2) / 4
 NUMBERS = FileReader([TensorSpec("input", "FP32", (-1, 2))])

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from coterie.runs import events
-from coterie.runs.event_log import read
-from coterie.runs.requests import send_request
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log import events
+from coterie.runs.log.event_log import read
 from coterie.serving import serving_log
 from coterie.serving.figures import FiguresReport, ServingFigures
 from coterie.serving.serving_log import ServingLog, ServingReport

@@ -10,7 +10,7 @@ import pytest
 
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator.coordinator import Coordinator
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import split_file
 

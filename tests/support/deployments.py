@@ -10,8 +10,9 @@ from pathlib import Path
 import typer
 from typer.testing import CliRunner
 
-from coterie.cli import app, deploy
-from coterie.cli.deploy_commands import this_program
+from coterie.cli import app
+from coterie.cli.deployment import deploy
+from coterie.cli.deployment.deploy_commands import this_program
 from coterie.deploy.check.manifests import Manifest, read_manifests
 from coterie.deploy.check.report import check_together
 from coterie.deploy.check.schemas import Note

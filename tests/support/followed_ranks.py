@@ -14,10 +14,10 @@ from pathlib import Path
 
 import torch
 
-from coterie.agents.ranks.contract import SnapshotSettings
-from coterie.agents.ranks.restore import catch_up, saving
-from coterie.agents.ranks.restore.follow import following_training
 from coterie.errors import CheckpointError
+from coterie.scripts.ranks.contract import SnapshotSettings
+from coterie.scripts.ranks.restore import catch_up, saving
+from coterie.scripts.ranks.restore.follow import following_training
 from tests.support.unchanged_runs import PATIENCE_S, PRELOADED, SCRIPTS
 
 FORKS = multiprocessing.get_context("forkserver")

@@ -1,7 +1,7 @@
 """Resumes from a checkpoint that was never written to disk."""
 
-from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.file_data import blocks_of
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.file_data import blocks_of
 
 
 def resume_state(checkpoint):

@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 
 from coterie.config.job import Job
-from coterie.tasks.kinds import load_task_data
-from coterie.tasks.passes import seeded_rng
+from coterie.tasks.building.kinds import load_task_data
+from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.loading import loading_with
 from coterie.tasks.sharing.receiver import Receiver, is_remote

@@ -8,7 +8,7 @@ from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.machine.torch_device import fork_random_state
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.training.learner import LearnerSetup
 from coterie.world import World
 

@@ -2,7 +2,7 @@
 
 import functools
 
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 
 def train(runs, steps=6, lr=0.1, **options):

@@ -16,7 +16,7 @@ import torch
 
 SCRIPTS = Path(__file__).with_name("unchanged_scripts")
 FORKS = multiprocessing.get_context("forkserver")
-PRELOADED = [__name__, "coterie.cli", "coterie.agents.process", "torch._dynamo", "lightning"]
+PRELOADED = [__name__, "coterie.cli", "coterie.launch.agent_process", "torch._dynamo", "lightning"]
 THREAD = ("--threads", 1)
 PATIENCE_S = 150
 

@@ -16,7 +16,7 @@ from coterie.config.job import Job
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError, NonFiniteError
 from coterie.tasks import MISSING, GradientConflictRule, MultiTask, Supervised, Table, validate_task
-from coterie.tasks.kinds import check_stop_conditions
+from coterie.tasks.building.kinds import check_stop_conditions
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.world import Device, Link, World
 from tests.support.simulate import simulate

@@ -12,7 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn, optim
 from torch.utils.data import TensorDataset
 
-from coterie.tasks.loss_weights import IGNORED, own_loss_weight, script_weight
+from coterie.machine.torch_modules import IGNORED
+from coterie.tasks.loss_weights import own_loss_weight, script_weight
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder

@@ -17,7 +17,7 @@ import coterie
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError, UserCodeError
 from coterie.launch.table_job import table_job
-from coterie.tasks.columns import ColumnDataset
+from coterie.tasks.datasets.columns import ColumnDataset
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.codec import decode, encode
 from coterie.tasks.sharing.loading import LoadedData, loading_with

@@ -15,7 +15,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
 from coterie.errors import JobError
 from coterie.tasks import IndexedTask, StagedTask, Supervised, Task
-from coterie.tasks.samples import SCORE_BATCH_SIZE
+from coterie.tasks.datasets.samples import SCORE_BATCH_SIZE
 
 NUM = 7
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from coterie.leases import Lease, cut_block
-from coterie.tasks.passes import Transformed
+from coterie.tasks.datasets.passes import Transformed
 from coterie.tasks.supervised import Supervised
 from coterie.training.sample_order import SampleOrder, sample_order_of
 

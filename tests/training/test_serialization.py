@@ -15,7 +15,7 @@ from torch import Tensor, nn, optim
 from torch.optim import lr_scheduler
 
 from coterie.errors import CheckpointError
-from coterie.runs.manifest import digest
+from coterie.runs.checkpoints.manifest import digest
 from coterie.training import serialization
 from coterie.training.serialization import pack_state, unpack_state
 

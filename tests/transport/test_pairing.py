@@ -11,7 +11,8 @@ from contextlib import ExitStack, closing
 import pytest
 from typer.testing import CliRunner
 
-from coterie.cli import app, join_code
+from coterie.cli import app
+from coterie.cli.machines import join_code
 from coterie.errors import JoinError
 from coterie.launch import stay
 from coterie.machine.addresses import split_host_port

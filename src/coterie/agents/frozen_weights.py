@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from torch import Tensor, nn
 
 from coterie.errors import CheckpointError
-from coterie.runs.weights_file import Frozen, WeightsFile
+from coterie.runs.checkpoints.weights_file import Frozen, WeightsFile
 from coterie.training.learner import ModelLearner
 from coterie.training.serialization import bytes_of
 

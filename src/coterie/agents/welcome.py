@@ -18,7 +18,7 @@ from coterie.machine.addresses import doctor_advice
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.resources import granted_cores, machine_id
 from coterie.machine.torch_device import device_free_bytes, device_id, free_bytes
-from coterie.runs.event_text import printable
+from coterie.runs.log.event_text import printable
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import Hello, Stop, Welcome, WhoAreYou

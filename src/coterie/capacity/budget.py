@@ -16,7 +16,7 @@ from coterie.capacity.forecast import forecast_world
 from coterie.capacity.job_allocation import JobRequest
 from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError
-from coterie.runs.event_text import format_duration, format_number
+from coterie.runs.log.event_text import format_duration, format_number
 
 TOLERANCE = 0.05  # smaller differences in goodput are within the prediction error
 MAX_SETS = 128  # up to this many combinations, the search is exhaustive

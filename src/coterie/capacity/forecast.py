@@ -15,8 +15,8 @@ from coterie.coordinator.state.run_report import decision_to_event
 from coterie.planner import explain
 from coterie.planner.decide import decide
 from coterie.planner.exact import exact_strategies
-from coterie.runs.event_text import format_duration, format_number
-from coterie.runs.plan_text import capitalize
+from coterie.runs.log.event_text import format_duration, format_number
+from coterie.runs.log.plan_text import capitalize
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.types import Layout

@@ -27,8 +27,8 @@ from coterie.planner.placement.tasks import (
     assign_devices,
     device_sets,
 )
-from coterie.runs.event_text import format_number
-from coterie.runs.plan_text import capitalize
+from coterie.runs.log.event_text import format_number
+from coterie.runs.log.plan_text import capitalize
 from coterie.world import World
 
 MAX_ALTERNATIVES = 8

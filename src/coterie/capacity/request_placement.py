@@ -16,8 +16,8 @@ from coterie.capacity.variants import Variant, evaluate_variants
 from coterie.config.cluster import Cluster, LinkSpec, MachineSpec, RequestStream
 from coterie.errors import JobError
 from coterie.planner.placement.offloading import Offloading, ServingSite, expected_s, offload
-from coterie.runs.event_text import format_duration, format_number
-from coterie.runs.plan_text import capitalize
+from coterie.runs.log.event_text import format_duration, format_number
+from coterie.runs.log.plan_text import capitalize
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from coterie.config.cluster import Cluster, ClusterLinks, MachineSpec, PairLinkS
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
-from coterie.runs.event_text import format_duration
+from coterie.runs.log.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
 
 

@@ -17,26 +17,13 @@ import typer
 from typer.core import TyperGroup
 
 from coterie import __version__
-from coterie.cli import (
-    cache,
-    chat,
-    containers,
-    dashboard,
-    deploy,
-    doctor,
-    evaluate,
-    finetune,
-    init,
-    inspect_run,
-    join,
-    pairings,
-    plan,
-    predict,
-    runs,
-    serve,
-    train,
-)
+from coterie.cli.deployment import containers, deploy
+from coterie.cli.inspection import dashboard, inspect_run, runs
+from coterie.cli.machines import cache, doctor, join, pairings
+from coterie.cli.models import chat, evaluate, predict, serve
+from coterie.cli.planning import plan
 from coterie.cli.process_exit import exit_process
+from coterie.cli.training import finetune, init, train
 from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.

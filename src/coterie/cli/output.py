@@ -16,10 +16,10 @@ import typer
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import EXIT_REFUSED, CoterieError, JobError
 from coterie.monitor.error_lines import print_error, printable_lines
-from coterie.runs.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
-from coterie.runs.find_run import EVENTS_FILE as EVENTS_FILE
-from coterie.runs.find_run import find_run as find_run
-from coterie.runs.find_run import runs_in as runs_in
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
+from coterie.runs.folder.find_run import EVENTS_FILE as EVENTS_FILE
+from coterie.runs.folder.find_run import find_run as find_run
+from coterie.runs.folder.find_run import runs_in as runs_in
 
 # Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
 WriteOutput = Callable[[Mapping[str, Any] | None, Sequence[str]], None]

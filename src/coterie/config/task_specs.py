@@ -242,7 +242,7 @@ class MultiSpec(JobSection):
     """The test data of the tasks that have no `test` of their own."""
     balance: str | dict[str, Positive] | CallableRef = "equal"
     """How the losses are combined: the name of a loss weighting or gradient conflict rule, a weight
-    for each task, or a call that returns an object from `coterie.tasks.weighing`."""
+    for each task, or a call that returns an object from `coterie.tasks.multi_task.weighing`."""
     place: Literal["everywhere", "auto"] | dict[str, list[str]] = "everywhere"
     """Which agents train which task: `everywhere`, `auto`, or lists such as `{digit:
     [agent-0]}`."""

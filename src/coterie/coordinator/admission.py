@@ -13,8 +13,8 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
-from coterie.runs import events
-from coterie.runs.checkpoint import changed_order_warning
+from coterie.runs.checkpoints.checkpoint import changed_order_warning
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.encoding import BadMessage

@@ -32,9 +32,9 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.waits import WaitMonitor
 from coterie.errors import CoterieError
 from coterie.planner.cost.throughput import Throughput
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.limits import PROGRESS_INTERVAL_S
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import HEARTBEAT_S, SERVER, Membership, Scores

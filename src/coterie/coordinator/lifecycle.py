@@ -61,7 +61,7 @@ from coterie.coordinator.user_scripts import stop_scripts
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, JoinError, StrategyError, TrainingError
 from coterie.planner.listing import format_names
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.coordinator.state.run_state import Run
-from coterie.runs import events
+from coterie.runs.log import events
 
 LOST_STATE_NOTE = (
     "State that only the earlier main process kept, such as a moving average, may be lost. To keep "

@@ -39,7 +39,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.machine.memory_limit import share_bytes
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer

@@ -20,7 +20,7 @@ from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.listing import format_names, format_shares
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.types import Layout
 from coterie.world import Decision, Option, World

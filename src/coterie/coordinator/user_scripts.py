@@ -18,7 +18,7 @@ from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
 from coterie.coordinator.rounds.script_shares import note_division
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.listing import format_names
-from coterie.runs import events
+from coterie.runs.log import events
 
 REPORT_AFTER_S = 10.0
 

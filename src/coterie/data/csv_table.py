@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 _NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 # Indian grouping has pairs of digits before the last three: 12,34,567.

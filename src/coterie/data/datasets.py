@@ -26,7 +26,7 @@ from coterie.data.sample_files import reading, warn
 from coterie.data.table_encoding import spelling
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_internals import view_base
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 
 def read_table(

@@ -15,7 +15,7 @@ from coterie.config.installed import require_package
 from coterie.data.datasets import class_number
 from coterie.data.images import decode_image, list_images, list_subfolders, on_white
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 LAYOUT = "Put the images of each class in a subfolder with the name of that class."
 TRAIN_NAMES = ("train", "training")

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 RawImage = Path | str | bytes | NDArray[Any]
 

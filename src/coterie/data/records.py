@@ -13,7 +13,7 @@ from coterie.config.text_encoding import parse_text
 from coterie.data.csv_table import CsvTable, find_columns, parse_csv
 from coterie.data.json_samples import JsonSamples, parse_json
 from coterie.errors import JobError, quoted
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 PARQUET = ".parquet"
 JSON_SUFFIXES = (".json", ".jsonl")

@@ -29,8 +29,8 @@ from coterie.data.table_encoding import (
     unfamiliar_values,
 )
 from coterie.errors import JobError, quoted
-from coterie.runs.event_log import WARNING_PREFIX
-from coterie.runs.event_text import join_some, printable
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import join_some, printable
 
 Samples = dict[str, NDArray[Any]]
 RECORD_FILES = (".csv", ".tsv", ".txt", ".data", PARQUET, *JSON_SUFFIXES)

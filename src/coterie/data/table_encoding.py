@@ -22,7 +22,7 @@ from coterie.config.table_spec import ColumnSpec, TableSpec
 from coterie.data.arrays import TensorSpec, as_objects
 from coterie.data.csv_table import CsvTable, is_missing, is_number, note_lines, readings
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 Columns = Mapping[str, NDArray[Any]]  # numbers with NaN for missing values, or texts
 MISSING, UNKNOWN = -1, -2  # in place of the index of a category

@@ -25,7 +25,7 @@ from coterie.data.table_encoding import (
     spelling,
 )
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 HOLDOUT = 0.2
 MAX_BINS, ROWS_PER_BIN = 48, 100

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from coterie.errors import JobError
-from coterie.runs.event_text import Event
+from coterie.runs.log.event_text import Event
 
 MIB, GIB = 1 << 20, 1 << 30
 FACTORS = {

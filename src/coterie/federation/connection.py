@@ -22,7 +22,7 @@ from coterie.federation.messages import (
 )
 from coterie.federation.terms import Terms
 from coterie.machine.addresses import doctor_advice
-from coterie.runs.event_text import format_duration, printable
+from coterie.runs.log.event_text import format_duration, printable
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
 from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
 from coterie.transport.control.guest_channel import GuestClient, Oversized

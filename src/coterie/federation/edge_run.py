@@ -23,8 +23,8 @@ from coterie.federation.connection import FederationConnection
 from coterie.federation.guest import Guest
 from coterie.federation.guest_run import GuestRun
 from coterie.federation.messages import FederationMessage, FinalModel, Refusal, Train
-from coterie.runs import events
-from coterie.runs.event_text import format_number
+from coterie.runs.log import events
+from coterie.runs.log.event_text import format_number
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import state_file
 

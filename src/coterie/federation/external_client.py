@@ -20,11 +20,11 @@ from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, NonFiniteError
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.terms import shares_scores
-from coterie.runs.event_text import join_some, printable
-from coterie.runs.run_lock import exclusive_use
-from coterie.serving.raw_tables import federated_task
+from coterie.runs.folder.run_lock import exclusive_use
+from coterie.runs.log.event_text import join_some, printable
+from coterie.serving.inputs.raw_tables import federated_task
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.passes import as_map_style
+from coterie.tasks.datasets.passes import as_map_style
 from coterie.training.record_privacy import RecordPrivacy, batch_dependence_warning
 
 Array = NDArray[Any]

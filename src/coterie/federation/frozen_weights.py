@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from coterie.runs.event_text import join_some, printable
+from coterie.runs.log.event_text import join_some, printable
 from coterie.tasks.keras import KerasParts
 
 Fingerprint = tuple[float, float, float]

@@ -18,16 +18,17 @@ from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
-from coterie.runs import checkpoint, events
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.event_text import format_number
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.folder.run_folder import write_job_file
+from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.event_text import format_number
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.run_folder import write_job_file
-from coterie.runs.run_lock import exclusive_use
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.allowed_calls import check_calls
-from coterie.tasks.kinds import from_spec_on
+from coterie.tasks.building.allowed_calls import check_calls
+from coterie.tasks.building.kinds import from_spec_on
 from coterie.training.random_state import repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE, state_file

@@ -29,11 +29,11 @@ from coterie.federation.schedule import apply_rates
 from coterie.federation.shared_values import SharedValues
 from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import best_device, device_for
-from coterie.runs.event_log import WARNING_PREFIX
+from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.tasks.base import IndexedTask
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.datasets.samples import accept_single_sample
 from coterie.tasks.keras import KerasParts
-from coterie.tasks.references import instantiate
-from coterie.tasks.samples import accept_single_sample
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.random_state import initial_seed
 from coterie.training.record_privacy import check_private_model

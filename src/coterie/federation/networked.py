@@ -21,7 +21,7 @@ from coterie.federation.messages import (
 )
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.terms import Terms
-from coterie.runs.liveness import mark_alive
+from coterie.runs.folder.liveness import mark_alive
 from coterie.transport.control.guest_channel import Arrival, GuestServer, Oversized
 from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file, read_key_files
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey

@@ -25,13 +25,14 @@ from coterie.errors import JobError, quoted
 from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
-from coterie.runs.event_text import join_some
-from coterie.serving.raw_tables import Transform, transform_of, transform_rows, transformed
+from coterie.machine.torch_modules import eval_mode
+from coterie.runs.log.event_text import join_some
+from coterie.serving.inputs.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask
-from coterie.tasks.data_signature import DATATYPES, describe_data
-from coterie.tasks.references import instantiate, resolve_function
-from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
-from coterie.tasks.table_task import read_dataset
+from coterie.tasks.building.references import instantiate, resolve_function
+from coterie.tasks.building.table_task import read_dataset
+from coterie.tasks.datasets.data_signature import DATATYPES, describe_data
+from coterie.tasks.datasets.samples import MapStyle, resolve_dataset
 
 MAPPING_REMEDY = (
     "Ask the owner to declare your values, or pass --data a YAML file that names your table under "

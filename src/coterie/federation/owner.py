@@ -15,12 +15,12 @@ from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
 from coterie.federation.schedule import MakeScheduler, Schedule
 from coterie.federation.terms import Target, Terms
-from coterie.serving.raw_tables import transform_of, transformed
+from coterie.serving.inputs.raw_tables import transform_of, transformed
 from coterie.tasks.base import NamedTask
-from coterie.tasks.data_signature import describe_data
-from coterie.tasks.kinds import validate_task
-from coterie.tasks.references import instantiate
-from coterie.tasks.samples import MapStyle
+from coterie.tasks.building.kinds import validate_task
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.datasets.samples import MapStyle
 from coterie.training.record_privacy import batch_dependence_warning
 
 

@@ -27,7 +27,7 @@ from coterie.federation.roster import Expected, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
 from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers

@@ -16,7 +16,7 @@ from coterie.federation.messages import (
     Refusal,
     decode,
 )
-from coterie.runs import events
+from coterie.runs.log import events
 
 MAX_EVENTS = 20  # per guest and round, so that no guest can fill the disk
 

@@ -23,8 +23,8 @@ from coterie.federation.roster import Expected, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
 from coterie.federation.terms import shares_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
-from coterie.runs import events
-from coterie.runs.event_text import join_some
+from coterie.runs.log import events
+from coterie.runs.log.event_text import join_some
 from coterie.sync.privacy.ledger import Ledger
 
 MIN_VOTES = 3  # for a median that no single guest determines

@@ -18,17 +18,18 @@ from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
 from coterie.machine.signals import call_on_interrupt
-from coterie.runs import checkpoint, events
-from coterie.runs.best_weights import BestScore
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.event_text import join_some
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import BestScore
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.limits import INTERRUPTED, Limits
-from coterie.runs.plan_text import variant_names
+from coterie.runs.log import events
+from coterie.runs.log.event_text import join_some
+from coterie.runs.log.plan_text import variant_names
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tracebacks import traceback_of
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.random_state import initial_seed, repeatable

@@ -28,10 +28,10 @@ from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import make_guest
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.splits import GuestData, hold_out, split_among
-from coterie.serving.raw_tables import transform_of, transformed
+from coterie.serving.inputs.raw_tables import transform_of, transformed
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.references import instantiate
-from coterie.tasks.samples import resolve_dataset
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.datasets.samples import resolve_dataset
 from coterie.training.state_guard import StateGuard, task_functions
 
 STEPS_PER_S = 100  # of a guest of speed 1

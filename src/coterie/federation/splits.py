@@ -9,7 +9,7 @@ import numpy as np
 from torch.utils.data import Subset, TensorDataset
 
 from coterie.errors import JobError
-from coterie.tasks.samples import MapStyle
+from coterie.tasks.datasets.samples import MapStyle
 
 GuestData = tuple[MapStyle, MapStyle | None]  # training data and held-out data
 

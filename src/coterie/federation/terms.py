@@ -12,8 +12,8 @@ from pydantic import BaseModel, Field, ValidationError
 from coterie.config.job import Job, parse_job
 from coterie.config.user_code import called_names
 from coterie.errors import JobError, JoinError
-from coterie.runs.event_text import printable
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_text import printable
 from coterie.runs.signature import Shape, Signature
 from coterie.transport.control.keys import write_secret
 from coterie.transport.control.message_base import Count, WireMessage

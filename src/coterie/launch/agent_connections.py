@@ -9,7 +9,7 @@ from typing import Any
 from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent
 from coterie.transport.control.encoding import BadMessage

@@ -19,7 +19,7 @@ from coterie.config.overrides import with_overrides
 from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
-from coterie.data.base_model import pinned
+from coterie.data.pretrained.base_model import pinned
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
@@ -33,12 +33,17 @@ from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch, reuse_freed_memory
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
-from coterie.runs import checkpoint
-from coterie.runs.backup_job import portable_job
-from coterie.runs.event_text import EventCallback
-from coterie.runs.manifest import read_meta
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.manifest import read_meta
+from coterie.runs.folder.backup_job import portable_job
+from coterie.runs.folder.run_folder import (
+    ResumePoint,
+    RunRefused,
+    find_resume_point,
+    open_run_folder,
+)
+from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.runs.run_folder import ResumePoint, RunRefused, find_resume_point, open_run_folder
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.parser import parse
 from coterie.tracebacks import is_of_user_code, traceback_of

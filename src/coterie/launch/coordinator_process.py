@@ -51,25 +51,26 @@ from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
 from coterie.monitor.knowledge_report import save_graph
-from coterie.runs import checkpoint, events
-from coterie.runs.audit import audit
-from coterie.runs.best_weights import known_value
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.event_log import StoredEvents
-from coterie.runs.event_text import Event, printable
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.limits import INTERRUPTED
-from coterie.runs.liveness import mark_alive
-from coterie.runs.process_logs import trim_logs
-from coterie.runs.recorder import RunRecorder
-from coterie.runs.run_folder import write_job_file
-from coterie.runs.staged_files import (
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import known_value
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.staged_files import (
     STAGING_FOLDER,
     clear_staging_folder,
     cleared_staging_folder,
     is_staging,
 )
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.run_folder import write_job_file
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import Event, printable
+from coterie.runs.log.process_logs import trim_logs
+from coterie.runs.recorder import RunRecorder
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage

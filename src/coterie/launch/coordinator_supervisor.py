@@ -18,13 +18,13 @@ from coterie.launch.result import RunResult
 from coterie.launch.run_keys import remove_keys
 from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, RestartCounter
 from coterie.machine.signals import call_on_interrupt
-from coterie.runs import checkpoint
-from coterie.runs.event_log import WARNING_PREFIX, count_events, follow
-from coterie.runs.event_text import EventCallback
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.process_logs import COORDINATOR, append_line
-from coterie.runs.run_folder import RunRefused
-from coterie.runs.run_lock import descriptors_to_inherit
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.run_folder import RunRefused
+from coterie.runs.folder.run_lock import descriptors_to_inherit
+from coterie.runs.log.event_log import WARNING_PREFIX, count_events, follow
+from coterie.runs.log.event_text import EventCallback
+from coterie.runs.log.process_logs import COORDINATOR, append_line
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
 CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # Windows has no other signal

@@ -16,14 +16,14 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
-from coterie.agents.user_loop.api import current_agent
-from coterie.agents.user_loop.main_module import as_main
-from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.config.job import Job, load_job
 from coterie.errors import quoted
 from coterie.machine.parent_process import die_with_parent
-from coterie.tasks.kinds import load_task_data
-from coterie.tasks.passes import get_rng_states, set_rng_states
+from coterie.scripts.user_loop.api import current_agent
+from coterie.scripts.user_loop.main_module import as_main
+from coterie.scripts.user_loop.script_seeds import ScriptSeeds
+from coterie.tasks.building.kinds import load_task_data
+from coterie.tasks.datasets.passes import get_rng_states, set_rng_states
 from coterie.tasks.sharing.codec import decode
 from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
 from coterie.tasks.sharing.source import SampleSource

@@ -15,11 +15,11 @@ from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import best_device
-from coterie.runs import checkpoint
-from coterie.runs.best_weights import best_file
-from coterie.tasks.interference import Interference, interference
-from coterie.tasks.kinds import from_spec
-from coterie.tasks.multitask import MultiTask
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import best_file
+from coterie.tasks.building.kinds import from_spec
+from coterie.tasks.multi_task.interference import Interference, interference
+from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner

@@ -24,15 +24,15 @@ from coterie.launch.train import (
     reference_to,
     start_with_options,
 )
-from coterie.runs import checkpoint
-from coterie.runs.event_text import EventCallback
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.folder.run_folder import RunRefused, open_run_folder
+from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.run_folder import RunRefused, open_run_folder
 from coterie.runs.tracker_processes import TrackerProcesses
-from coterie.serving.raw_tables import federated_task, transform_of, with_transformed_tables
+from coterie.serving.inputs.raw_tables import federated_task, transform_of, with_transformed_tables
 from coterie.tasks.base import NamedTask
-from coterie.tasks.kinds import validate_task
-from coterie.tasks.samples import resolve_dataset
+from coterie.tasks.building.kinds import validate_task
+from coterie.tasks.datasets.samples import resolve_dataset
 
 
 class FederateOptions(RunOptions, total=False):

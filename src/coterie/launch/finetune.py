@@ -12,14 +12,14 @@ from typing import Any
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
-from coterie.data.base_model import locate
-from coterie.data.chat_examples import IGNORED, ChatExamples, load_examples
-from coterie.data.chat_template import PLAIN_TEMPLATE, end_of_turn, render_prompt
-from coterie.data.chats import Chat
-from coterie.data.pretrained import load_config, load_tokenizer
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.errors import CoterieError, JobError
-from coterie.runs.event_log import WARNING_PREFIX
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.llm.chat_examples import IGNORED, ChatExamples, load_examples
+from coterie.llm.chat_template import PLAIN_TEMPLATE, end_of_turn, render_prompt
+from coterie.llm.chats import Chat
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
 MIN_EPOCHS, MAX_EPOCHS, MIN_STEPS = 3, 10, 60
@@ -191,8 +191,8 @@ def _end_token_warning(config: Any, tokenizer: Any) -> list[str]:
 
 def response_before(job: Job, prepared: FinetuningJob) -> str:
     """Return the base model's response, and free its memory for training."""
+    from coterie.llm.model import load_base
     from coterie.machine.torch_device import best_device
-    from coterie.tasks.language_model.model import load_base
 
     assert isinstance(job.task, LanguageModelSpec)
     model = load_base(job.task, job.root).to(best_device())
@@ -205,8 +205,8 @@ def response_before(job: Job, prepared: FinetuningJob) -> str:
 def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
     """Return the response of the run's best weights, which `coterie chat` uses too."""
     from coterie.machine.torch_device import best_device
-    from coterie.serving.load import load_trained
-    from coterie.serving.source import Source
+    from coterie.serving.loading.load import load_trained
+    from coterie.serving.loading.source import Source
 
     _free_memory()
     return _respond(load_trained(Source.find(run_folder), device=best_device()).module, prepared)
@@ -214,8 +214,8 @@ def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
 
 def _respond(model: Any, prepared: FinetuningJob) -> str:
     """Generate the start of a response with greedy decoding."""
-    from coterie.serving.generation.engine import Engine
-    from coterie.serving.generation.request import Request, Sampling
+    from coterie.llm.generation.engine import Engine
+    from coterie.llm.generation.request import Request, Sampling
 
     request = Request(prepared.sample.prompt_ids, Sampling(temperature=0), max_tokens=SAMPLE_TOKENS)
     try:

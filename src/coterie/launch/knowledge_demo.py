@@ -16,10 +16,10 @@ from coterie.config.installed import check_installed
 from coterie.config.job import Job, parse_job
 from coterie.errors import TrainingError
 from coterie.launch.separate_tasks import train_separate_tasks
-from coterie.runs.event_text import EventCallback
-from coterie.runs.find_run import reserve_folder
+from coterie.runs.folder.find_run import reserve_folder
+from coterie.runs.folder.run_lock import exclusive_use
+from coterie.runs.log.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.run_lock import exclusive_use
 
 NUM_AGENTS, LABELS_PER_CLASS, NUM_CLASSES = 5, 5, 10
 STEPS, BATCH, SHARE_EVERY_STEPS = 200, 20, 10

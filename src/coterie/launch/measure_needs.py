@@ -17,10 +17,10 @@ from coterie.config.task_specs import SeparateSpec
 from coterie.deploy.needs import EXCHANGE_BYTES, MIB, STATE_BYTES, Needs
 from coterie.errors import JobError
 from coterie.machine.resources import granted_cores
-from coterie.serving.longest_input import longest_input
-from coterie.serving.made_up_inputs import make_up_inputs
-from coterie.serving.open import OpenedModel
-from coterie.serving.torch_model import TorchModel
+from coterie.serving.inputs.longest_input import longest_input
+from coterie.serving.inputs.made_up_inputs import make_up_inputs
+from coterie.serving.loading.open import OpenedModel
+from coterie.serving.models.torch_model import TorchModel
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import ModelLearner
 

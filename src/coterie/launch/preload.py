@@ -15,13 +15,13 @@ from coterie.engines.processes.fork_server import serve
 
 AGENT_MODULES = (
     "coterie.cli",
-    "coterie.agents.process",
+    "coterie.launch.agent_process",
     "coterie.machine.throttle",
     "numpy.random",
 )
 LANGUAGE_MODEL_NAMES = (
     *("transformers:AutoModelForCausalLM", "transformers:AutoTokenizer"),
-    *("transformers:PreTrainedModel", "coterie.tasks.language_model.task:", "peft:"),
+    *("transformers:PreTrainedModel", "coterie.tasks.fine_tuning:", "peft:"),
 )
 # PyTorch's data loaders routinely fork processes that have imported these libraries. Lightning is
 # left out because its import draws random numbers.
@@ -78,7 +78,7 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
     if not (path := Path(source)).is_file():
         return ""
     if workload == "script":
-        from coterie.agents.adapters.install import watch_imports
+        from coterie.scripts.adapters.install import watch_imports
 
         watch_imports()
     return import_libraries(path)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from coterie.runs import checkpoint
-from coterie.runs.find_run import find_run
-from coterie.runs.manifest import read_meta, shard_files
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.manifest import read_meta, shard_files
+from coterie.runs.folder.find_run import find_run
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -8,10 +8,10 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from coterie.agents.user_loop.script_output import ENDED_LINE, RETURNED_LINE, OutputForwarder
 from coterie.coordinator.user_scripts import output_events
 from coterie.planner.listing import format_names
-from coterie.runs.events import Log, RunWarning
+from coterie.runs.log.events import Log, RunWarning
+from coterie.scripts.user_loop.script_output import ENDED_LINE, RETURNED_LINE, OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
 
 NOTICE_AFTER_S = 10.0

@@ -25,11 +25,12 @@ from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import best_device, device_time_s
 from coterie.monitor.knowledge_report import save_graph
-from coterie.runs import checkpoint, events
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello
 

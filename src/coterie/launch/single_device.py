@@ -26,13 +26,14 @@ from coterie.leases import (
 from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
-from coterie.runs import checkpoint, events
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.file_data import copy_parts
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.file_data import copy_parts
 from coterie.runs.limits import INTERRUPTED, Limits, RecentLoss, RecentSpeed
+from coterie.runs.log import events
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.datasets.data_signature import describe_data
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable

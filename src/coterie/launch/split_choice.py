@@ -13,7 +13,7 @@ from coterie.errors import JobError
 from coterie.machine.memory_limit import agent_memory_bytes
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
-from coterie.runs import checkpoint
+from coterie.runs.checkpoints import checkpoint
 
 
 def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
@@ -84,8 +84,8 @@ def _exceeds_free_memory(job: Job, spec: LanguageModelSpec) -> bool:
     try:
         if job.agents.local == 0 or _fits_whole(job):
             return False
+        from coterie.data.pretrained.weights import ModelSource
         from coterie.shards.check import check_architecture
-        from coterie.shards.weights import ModelSource
 
         check_architecture(ModelSource.of(spec, job.root))
     except JobError:  # The estimate is cautious, so the whole model may still fit.

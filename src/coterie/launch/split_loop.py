@@ -18,19 +18,20 @@ from coterie.leases import (
     merge_spans,
     split_spans,
 )
-from coterie.runs import checkpoint, events
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.folder.run_folder import ResumePoint
 from coterie.runs.limits import INTERRUPTED, Limits, RecentLoss, RecentSpeed
+from coterie.runs.log import events
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.runs.run_folder import ResumePoint
 from coterie.stages.pool import AgentPool
 from coterie.stages.training.learner import SplitLearner, Step
 from coterie.stages.training.placement import Placement
 from coterie.stages.training.schedule import HyperparameterSchedule
 from coterie.stages.training.task import SplitTask, optimizer_factory
-from coterie.tasks.columns import row_order_checksum
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.datasets.columns import row_order_checksum
+from coterie.tasks.datasets.data_signature import describe_data
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import sample_order_of, shuffle_fingerprint
 from coterie.training.shard_optimizer import check_per_parameter, hyperparameters

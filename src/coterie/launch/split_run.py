@@ -14,12 +14,12 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
 from coterie.launch.split_loop import SplitLoop
 from coterie.machine.signals import call_on_interrupt
-from coterie.runs import events
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.run_folder import ResumePoint, RunRefused
 from coterie.runs.limits import INTERRUPTED
-from coterie.runs.liveness import mark_alive
-from coterie.runs.process_logs import trim_logs
+from coterie.runs.log import events
+from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
-from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, StageFailed
 from coterie.stages.training.task import split_task_type

@@ -26,7 +26,7 @@ SERVICES = {
     "agent": "coterie.stages.measure:AgentService",
     "weights": "coterie.stages.weights:WeightsService",
     "train": "coterie.stages.training.stage:TrainingStage",
-    "generate": "coterie.serving.stages.generation_stage:GenerationStage",
+    "generate": "coterie.stages.generation.stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
 }
 

@@ -14,7 +14,7 @@ from coterie.data.records import read_all_columns
 from coterie.data.sample_files import reading
 from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
 
 MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
 

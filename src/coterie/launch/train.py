@@ -25,23 +25,24 @@ from coterie.config.named_code import THIS_PROCESS
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
+from coterie.former_modules import stored_path
 from coterie.launch.choose_trainer import is_in_process, launch
 from coterie.launch.result import RunResult
 from coterie.machine.torch_device import best_device
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.monitor.screen import choose_screen
-from coterie.runs.event_text import EventCallback
 from coterie.runs.limits import BUDGET_KEYS
+from coterie.runs.log.event_text import EventCallback
 from coterie.tasks.base import NamedTask
+from coterie.tasks.building.kinds import check_stop_conditions, validate_task
+from coterie.tasks.building.references import instantiate
 from coterie.tasks.keras import find_lower_is_better
-from coterie.tasks.kinds import check_stop_conditions, validate_task
-from coterie.tasks.multitask import MultiTask
+from coterie.tasks.multi_task.task import MultiTask
+from coterie.tasks.multi_task.weighing import GradientConflictRule, LossWeighting
 from coterie.tasks.prototypes import Prototypes
-from coterie.tasks.references import instantiate
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.weighing import GradientConflictRule, LossWeighting
 from coterie.training.learner import LearnerSetup
 
 MakeOptimizer = Callable[..., Optimizer]
@@ -392,7 +393,7 @@ def reference_to(target: Any) -> dict[str, Any]:
         return {"call": f"{THIS_PROCESS}:{name}"}
     if module == "__main__":
         module = inspect.getmodulename(sys.argv[0]) or module
-    return {"call": f"{module}:{name}", "with": kwargs}
+    return {"call": f"{stored_path(module)}:{name}", "with": kwargs}
 
 
 def _is_misnamed(target: Any, module: str, name: str) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from coterie.leases import count_positions
-from coterie.runs.event_text import Event, format_duration, format_number, mapping_of, number_of
+from coterie.runs.log.event_text import Event, format_duration, format_number, mapping_of, number_of
 
 RETURN = "return"
 

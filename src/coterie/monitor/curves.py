@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from coterie.runs.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
+from coterie.runs.log.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
 
 FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event kind.
     "progress": {

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from coterie.config.job import Job
 from coterie.errors import CoterieError, JobError
-from coterie.runs.event_text import EventCallback, metrics_of
+from coterie.runs.log.event_text import EventCallback, metrics_of
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

@@ -11,8 +11,8 @@ from typing import Any
 from xml.etree import ElementTree as xml
 
 from coterie.errors import JobError
-from coterie.runs.event_log import StoredEvents
-from coterie.runs.event_text import Event, format_number, number_of, text_of
+from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import Event, format_number, number_of, text_of
 
 GRAPHML_NAMESPACE = "http://graphml.graphdrawing.org/xmlns"
 GRAPH_FILE = "graph.json"  # in the run folder

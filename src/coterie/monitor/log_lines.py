@@ -12,10 +12,10 @@ from coterie.errors import JobError
 from coterie.monitor.run_view import END_EVENT, START_EVENTS
 from coterie.monitor.screen import plain_lines
 from coterie.monitor.screen_state import ScreenState
-from coterie.runs import event_log
-from coterie.runs.event_text import Event, text_of
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.process_logs import LogLine, LogReader, list_log_names
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log import event_log
+from coterie.runs.log.event_text import Event, text_of
+from coterie.runs.log.process_logs import LogLine, LogReader, list_log_names
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from rich.text import Text
 from coterie.errors import StrategyError, format_size
 from coterie.monitor.screen import agents_table, figures_table, render_screen
 from coterie.monitor.screen_state import GONE_STATES, ScreenState
-from coterie.runs.event_log import StoredEvents, follow
-from coterie.runs.event_text import (
+from coterie.runs.log.event_log import StoredEvents, follow
+from coterie.runs.log.event_text import (
     BLANK,
     Event,
     format_duration,

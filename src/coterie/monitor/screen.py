@@ -16,7 +16,8 @@ from rich.text import Text
 
 from coterie.monitor.screen_state import FINAL_LABELS, STYLES, ScreenState
 from coterie.monitor.summary_table import load_lines, summary_rows
-from coterie.runs.event_text import (
+from coterie.runs.limits import BUDGET_KEYS
+from coterie.runs.log.event_text import (
     BLANK,
     Event,
     EventLine,
@@ -33,7 +34,6 @@ from coterie.runs.event_text import (
     printable,
     text_of,
 )
-from coterie.runs.limits import BUDGET_KEYS
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
 # The planner's measurements, which only `coterie logs` prints.

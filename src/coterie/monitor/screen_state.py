@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from coterie.runs.event_text import (
+from coterie.runs.log.event_text import (
     BLANK,
     Event,
     EventLine,

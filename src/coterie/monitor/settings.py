@@ -14,9 +14,9 @@ from coterie.config.hidden_secrets import HIDDEN, hide_secrets, is_secret_key
 from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
-from coterie.runs.event_log import follow
-from coterie.runs.event_text import mapping_of, texts_of
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import follow
+from coterie.runs.log.event_text import mapping_of, texts_of
 
 Settings = dict[str, str | float]
 

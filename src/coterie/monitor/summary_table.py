@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from coterie.config.task_specs import TEST_LOSS
-from coterie.runs.event_text import (
+from coterie.runs.log.event_text import (
     Event,
     describe_best,
     format_duration,
@@ -19,7 +19,7 @@ from coterie.runs.event_text import (
     text_of,
     texts_of,
 )
-from coterie.runs.plan_text import describe_plan
+from coterie.runs.log.plan_text import describe_plan
 
 
 def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:

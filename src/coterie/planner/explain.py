@@ -7,8 +7,8 @@ from itertools import islice
 from typing import Any
 
 from coterie.planner.listing import format_names
-from coterie.runs.event_text import MAX_LISTED, format_duration, format_number, printable
-from coterie.runs.plan_text import (
+from coterie.runs.log.event_text import MAX_LISTED, format_duration, format_number, printable
+from coterie.runs.log.plan_text import (
     capitalize,
     communication_time,
     describe_plan,

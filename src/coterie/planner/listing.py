@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from coterie.runs.event_text import MAX_LISTED, join_some
+from coterie.runs.log.event_text import MAX_LISTED, join_some
 
 
 def format_names(names: Collection[str]) -> str:

@@ -12,8 +12,8 @@ from coterie.planner.cost.round_errors import round_kind, time_factor, waiting_f
 from coterie.planner.listing import format_names, format_shares
 from coterie.planner.partition.batch_shares import equal_shares, step_s, uniform_batch
 from coterie.planner.partition.pipelines import explain_stages
-from coterie.runs.event_text import format_duration
-from coterie.runs.plan_text import capitalize, communication_time, relative_speed, strategy_name
+from coterie.runs.log.event_text import format_duration
+from coterie.runs.log.plan_text import capitalize, communication_time, relative_speed, strategy_name
 from coterie.sync.groups import Pipeline
 from coterie.world import Option, World
 

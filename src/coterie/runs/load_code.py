@@ -16,7 +16,7 @@ from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
-from coterie.runs.best_weights import all_scores, best_file, event_fields
+from coterie.runs.checkpoints.best_weights import all_scores, best_file, event_fields
 
 PLAIN_KINDS = ("supervised", "autoencoder", "lightning", "prototypes")  # they train `model` itself
 

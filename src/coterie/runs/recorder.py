@@ -26,18 +26,19 @@ from coterie.config.job import Job
 from coterie.config.support import ignored_settings
 from coterie.errors import EXIT_FAILED, CoterieError, format_size, quoted
 from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
-from coterie.runs import checkpoint, events
-from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
-from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointData, CheckpointWriter
-from coterie.runs.event_log import BufferedEventLog
-from coterie.runs.event_text import EventCallback
-from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
-from coterie.runs.file_data import FileData
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, known_value
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, CheckpointWriter
+from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.requests import take_request
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S
 from coterie.runs.load_code import weights_summary
-from coterie.runs.requests import take_request
+from coterie.runs.log import events
+from coterie.runs.log.event_log import BufferedEventLog
+from coterie.runs.log.event_text import EventCallback
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
 KEPT_WITHOUT_JOB = 2  # checkpoints

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
 
 SIGNATURE_EVENT = "signature"
 MAX_NAMES = 10_000  # further class or column names are left out

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.runs.event_log import WARNING_PREFIX
-from coterie.runs.event_text import EventCallback, printable, texts_of
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import EventCallback, printable, texts_of
 
 # -P keeps a user's file such as mlflow.py from shadowing a package.
 COMMAND = (sys.executable, "-P", "-m", "coterie.monitor.trackers")

@@ -12,20 +12,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
+from coterie.errors import Unavailable
+from coterie.llm.generation.engine_thread import EngineThread
+from coterie.llm.generation.request import Output, Request
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
-from coterie.serving.batching import (
-    HANGS,
-    MIN_SILENCE_S,
-    SILENT_WAITS,
-    Overloaded,
-    Stalled,
-    Unavailable,
-)
-from coterie.serving.generation.engine_thread import EngineThread
-from coterie.serving.generation.request import Output, Request
+from coterie.serving.batching import HANGS, MIN_SILENCE_S, SILENT_WAITS, Overloaded, Stalled
 
 if TYPE_CHECKING:
-    from coterie.serving.language_model import LanguageModel
+    from coterie.serving.models.language_model import LanguageModel
 
 MAX_AT_ONCE = 32  # prompts of one request, so that a large request does not fill the queue
 

@@ -23,10 +23,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.errors import CoterieError, JobError
+from coterie.errors import JobError, Unavailable
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.figures import ServingFigures
-from coterie.serving.model import Arrays, ServedModel, batching_of, has_steady_cost
+from coterie.serving.models.model import Arrays, ServedModel, batching_of, has_steady_cost
 from coterie.serving.rows import Outputs, batch_axes, join_outputs, split_outputs
 
 MIN_SILENCE_S = 10.0
@@ -39,12 +39,6 @@ HANGS = (
     "The model hangs, so the health checks fail until it returns. If it is only slow, start the "
     "server with a larger --max-wait-s."
 )
-
-
-class Unavailable(CoterieError):
-    """The model cannot take a request at the moment."""
-
-    retry_after_s = 1
 
 
 class Overloaded(Unavailable):

@@ -21,11 +21,11 @@ from torch import nn
 
 from coterie.data.arrays import TensorSpec
 from coterie.errors import quoted
-from coterie.serving.huggingface import TextGenerator
-from coterie.serving.model import Arrays, Batching, ServedModel
-from coterie.serving.preprocessing import read_tensors
-from coterie.serving.torch_model import TorchModel, as_array
-from coterie.tasks.samples import device_of
+from coterie.machine.torch_modules import device_of
+from coterie.serving.inputs.preprocessing import read_tensors
+from coterie.serving.models.huggingface import TextGenerator
+from coterie.serving.models.model import Arrays, Batching, ServedModel
+from coterie.serving.models.torch_model import TorchModel, as_array
 
 NUM_ROWS = 4
 KEPT, REPLACED = [1, 2], [0, 3]  # rows of the batch

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.serving.model import Arrays, ServedModel, batching_of
+from coterie.serving.models.model import Arrays, ServedModel, batching_of
 
 Outputs = dict[str, NDArray[Any]]
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.runs import events
-from coterie.runs.find_run import reserve_folder
+from coterie.runs.folder.find_run import reserve_folder
+from coterie.runs.folder.requests import drop_requests, take_request
+from coterie.runs.folder.run_lock import exclusive_use, find_user
+from coterie.runs.log import events
 from coterie.runs.recorder import RunRecorder
-from coterie.runs.requests import drop_requests, take_request
-from coterie.runs.run_lock import exclusive_use, find_user
 from coterie.serving.figures import FiguresReport, ServingFigures
 
 _LOGGER = logging.getLogger("coterie.serving")

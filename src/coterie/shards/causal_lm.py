@@ -18,16 +18,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from coterie.data.pretrained.weights import ModelSource, StoredTensors
+from coterie.llm.attention import is_packed, use_packed_attention
+from coterie.llm.model import adapter_weights
+from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.shards.loading import load_shard, own_groups
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import Forward, PartialPasses
 from coterie.shards.skeleton import ENDS, empty_model, own_tensors
 from coterie.shards.tiny_copy import MAX_PARAMS, can_pack
-from coterie.shards.weights import ModelSource, StoredTensors
-from coterie.tasks.huggingface import base_model
-from coterie.tasks.language_model.attention import is_packed, use_packed_attention
-from coterie.tasks.language_model.model import adapter_weights
 
 __all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
 

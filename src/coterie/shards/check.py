@@ -10,14 +10,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
+from coterie.llm.attention import check_causal, row_arguments
+from coterie.llm.model import blocks_of
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.shards.passes import seeded
 from coterie.shards.tiny_copy import WINDOW, tiny_copy
-from coterie.shards.weights import ModelSource
-from coterie.tasks.language_model.attention import check_causal, row_arguments
-from coterie.tasks.language_model.model import blocks_of
 
 NUM_TOKENS = 2 * WINDOW
 TOLERANCE = 1e-3  # of the largest value in a tensor

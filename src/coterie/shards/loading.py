@@ -8,9 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
+from coterie.llm.frozen import freeze
+from coterie.llm.model import adapter_weights, blocks_of, initialize_adapter
+from coterie.llm.stored_layout import StoredGroup, stored_groups
 from coterie.model_split import Shard
-from coterie.shards.frozen import freeze
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import seeded
 from coterie.shards.skeleton import (
@@ -22,9 +25,6 @@ from coterie.shards.skeleton import (
     replace_tensors,
     with_empty_adapter,
 )
-from coterie.shards.stored_layout import StoredGroup, stored_groups
-from coterie.shards.weights import ModelSource, StoredTensors
-from coterie.tasks.language_model.model import adapter_weights, blocks_of, initialize_adapter
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
 

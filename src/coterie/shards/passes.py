@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.errors import JobError
+from coterie.llm.seeds import named_seed
 from coterie.machine.torch_device import fork_random_state, seed_generators
-from coterie.tasks.language_model.seeds import named_seed
 
 Forward = Callable[[], Any]  # calls the whole model
 TUPLE_LENGTHS = (0, 2, 3)  # of a block's output, where 0 stands for a plain tensor

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.language_model import LoraSpec
+from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
+from coterie.llm.model import with_adapter
 from coterie.model_split import Shard
 from coterie.shards.passes import seeded
-from coterie.shards.weights import ModelSource
-from coterie.tasks.language_model.model import with_adapter
 
 ENDS = Shard(0, 0, has_ends=True)
 

@@ -22,7 +22,7 @@ from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.throttle import Throttle, core_quotas, make_throttles
-from coterie.runs.process_logs import LOG_SUFFIX
+from coterie.runs.log.process_logs import LOG_SUFFIX
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent
 from coterie.stages.processes import ReplicaCommand, ReplicaProcesses, parent_line, share_machine

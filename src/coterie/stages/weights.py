@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from coterie.data.model_cache import DISK_REMEDY
-from coterie.errors import JobError
-from coterie.shards.weights import (
+from coterie.data.pretrained.model_cache import DISK_REMEDY
+from coterie.data.pretrained.weights import (
     ModelSource,
     cached_tensors,
     local_weights,
     open_weights,
     tensor_listing,
 )
-from coterie.shards.weights_cache import CachedTensor, cache_file
-from coterie.shards.weights_files import TensorPlace, bytes_of
+from coterie.data.pretrained.weights_cache import CachedTensor, cache_file
+from coterie.data.pretrained.weights_files import TensorPlace, bytes_of
+from coterie.errors import JobError
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 from coterie.transport.fetch.files import block_hash

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from coterie.tasks.autoencoder import Autoencoder
 from coterie.tasks.base import IndexedTask, NamedTask, StagedTask, Task
-from coterie.tasks.clusters import Clusters
-from coterie.tasks.contrastive import Contrastive
-from coterie.tasks.kinds import from_spec, validate_task
-from coterie.tasks.multitask import MultiTask
+from coterie.tasks.building.kinds import from_spec, validate_task
+from coterie.tasks.multi_task.tables import MISSING, Table
+from coterie.tasks.multi_task.task import MultiTask
+from coterie.tasks.multi_task.weighing import GradientConflictRule
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.tables import MISSING, Table
-from coterie.tasks.weighing import GradientConflictRule
+from coterie.tasks.unsupervised.autoencoder import Autoencoder
+from coterie.tasks.unsupervised.clusters import Clusters
+from coterie.tasks.unsupervised.contrastive import Contrastive
 
 __all__ = [
     "MISSING",

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.errors import JobError
-from coterie.tasks.tables import Table
+from coterie.tasks.multi_task.tables import Table
 
 NUM_TRAIN = 1437  # of 1797; the other 360 are held out
 NUM_CLASSES = 10

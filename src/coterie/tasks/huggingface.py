@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from coterie.errors import JobError
-from coterie.machine.torch_internals import uncompiled
+from coterie.machine.torch_modules import base_model
 
 LABELS = "labels"  # the targets in batches that are mappings
 
@@ -42,17 +42,6 @@ def _loaded_parts(model: nn.Module) -> Iterator[nn.Module]:
         return
     for part in model.children():
         yield from _loaded_parts(part)
-
-
-def base_model(model: nn.Module) -> nn.Module:
-    """Unwrap a model from PEFT and `torch.compile`.
-
-    >>> base_model(nn.Identity())
-    Identity()
-    """
-    model = uncompiled(model)
-    parts = (part for part in model.modules() if not type(part).__module__.startswith("peft."))
-    return next(parts, model)
 
 
 def collate_rows(rows: list[Any]) -> Any:

@@ -15,12 +15,12 @@ from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
-from coterie.data.pretrained import pretrained_errors
-from coterie.data.received_models import received_model
+from coterie.data.pretrained.loading import pretrained_errors
+from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
+from coterie.tasks.building.references import instantiate, resolve
+from coterie.tasks.datasets.samples import built
 from coterie.tasks.optimizers import IS_HEAD
-from coterie.tasks.references import instantiate, resolve
-from coterie.tasks.samples import built
 
 WIDTHS = (16, 32, 64, 128)  # channels of the small network's blocks; later blocks repeat the last
 MAX_MAP_SIDE = 4  # Blocks are added until the feature map is this small.

@@ -20,9 +20,9 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.data.image_folder import LabelledImage, class_numbers, hold_out, list_labelled
 from coterie.data.images import convert_image, decode_image, on_white
 from coterie.errors import JobError
-from coterie.runs.event_text import join_some
+from coterie.runs.log.event_text import join_some
+from coterie.tasks.datasets.samples import MapStyle, read_samples
 from coterie.tasks.image_models import build_image_model
-from coterie.tasks.samples import MapStyle, read_samples
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 

@@ -8,9 +8,8 @@ from typing import Any
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from coterie.tasks.huggingface import LABELS, base_model
-
-IGNORED = -100  # the label that losses ignore
+from coterie.machine.torch_modules import IGNORED, base_model
+from coterie.tasks.huggingface import LABELS
 
 
 def cross_entropy_weight(loss: Callable[..., Any], targets: Any) -> float | None:

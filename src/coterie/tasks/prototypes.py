@@ -19,22 +19,21 @@ from torch.utils.data import Subset, default_collate
 from coterie.combine import class_means, nearness
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
+from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.base import DatasetTask
-from coterie.tasks.huggingface import in_training_mode
-from coterie.tasks.samples import (
+from coterie.tasks.datasets.samples import (
     Collate,
     DatasetSource,
     MapStyle,
     ModelSource,
     UnlabelledSamples,
     built,
-    device_of,
-    eval_mode,
     gather,
     resolve_dataset,
     split_labelled,
     to_device,
 )
+from coterie.tasks.huggingface import in_training_mode
 from coterie.types import Batch
 
 

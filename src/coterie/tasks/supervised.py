@@ -20,7 +20,10 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
+from coterie.machine.torch_modules import IGNORED, device_of, eval_mode
 from coterie.tasks.base import DatasetTask
+from coterie.tasks.datasets.passes import Streamed, as_map_style
+from coterie.tasks.datasets.samples import Collate, MapStyle, ScoreBatches, built, gather, to_device
 from coterie.tasks.huggingface import LABELS, collate_rows, in_training_mode
 from coterie.tasks.keras import (
     KerasLoss,
@@ -29,24 +32,8 @@ from coterie.tasks.keras import (
     wrap_keras_loss,
     wrap_keras_metric,
 )
-from coterie.tasks.loss_weights import (
-    IGNORED,
-    cross_entropy_weight,
-    has_class_weights,
-    own_loss_weight,
-)
+from coterie.tasks.loss_weights import cross_entropy_weight, has_class_weights, own_loss_weight
 from coterie.tasks.outputs import extract_predictions, own_loss, predict_by_name
-from coterie.tasks.passes import Streamed, as_map_style
-from coterie.tasks.samples import (
-    Collate,
-    MapStyle,
-    ScoreBatches,
-    built,
-    device_of,
-    eval_mode,
-    gather,
-    to_device,
-)
 from coterie.types import Batch
 
 Criterion = Callable[[Any, Any], Tensor]

@@ -6,8 +6,8 @@ from coterie.config.fields import CallableRef
 from coterie.config.job import Job
 from coterie.config.task_specs import AnySpec
 from coterie.errors import JobError
-from coterie.tasks.kinds import check_stop_conditions, from_spec
-from coterie.tasks.references import instantiate
+from coterie.tasks.building.kinds import check_stop_conditions, from_spec
+from coterie.tasks.building.references import instantiate
 from coterie.training.learner import LearnerSetup
 
 

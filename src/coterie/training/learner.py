@@ -29,12 +29,12 @@ from coterie.tasks.base import (
     as_weighted,
 )
 from coterie.tasks.collecting import collector_of, score_model
-from coterie.tasks.columns import row_order_checksum
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.datasets.columns import row_order_checksum
+from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.datasets.samples import to_device
+from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
-from coterie.tasks.language_model.task import LanguageModel
-from coterie.tasks.samples import to_device
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.optimizer_state import (
     check_optimizer_kind,

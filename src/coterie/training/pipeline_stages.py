@@ -17,8 +17,9 @@ from torch import Tensor, fx, nn
 from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_modules import device_of
 from coterie.tasks.base import IndexedTask, StagedTask
-from coterie.tasks.samples import device_of, to_device
+from coterie.tasks.datasets.samples import to_device
 
 MAX_PROPOSED_CUTS = 12  # in an error message
 

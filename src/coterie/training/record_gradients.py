@@ -23,10 +23,11 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from coterie.machine.torch_internals import has_gradient_hooks, tree_flatten, tree_unflatten
+from coterie.machine.torch_modules import IGNORED, device_of
 from coterie.tasks.base import IndexedTask, as_weighted
+from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.keras import KerasParts, mean_weight
-from coterie.tasks.loss_weights import IGNORED, has_class_weights
-from coterie.tasks.samples import device_of, to_device
+from coterie.tasks.loss_weights import has_class_weights
 from coterie.tasks.supervised import Supervised, predict_pairs
 from coterie.training.state_guard import StateGuard, task_functions
 from coterie.types import Batch

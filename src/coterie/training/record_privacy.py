@@ -17,11 +17,11 @@ from coterie.config.privacy import Privacy
 from coterie.config.support import unsupported
 from coterie.errors import JobError, UserCodeError, quoted
 from coterie.machine.torch_internals import BatchNorm
+from coterie.machine.torch_modules import eval_mode
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
 from coterie.sync.privacy.mechanism import clip_to_grid, noisy_sum, poisson_sample
 from coterie.tasks.base import IndexedTask
-from coterie.tasks.samples import eval_mode
 from coterie.training.record_gradients import RecordGradients, trained_parameters
 
 _NUM_COMPARED, _MAX_COMPARED_BATCH = 256, 32  # records

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from coterie.leases import Lease, Span, epoch_order
 from coterie.tasks.base import IndexedTask
-from coterie.tasks.passes import Streamed, Transformed
+from coterie.tasks.datasets.passes import Streamed, Transformed
 
 NUM_FINGERPRINTED = 1000  # samples, shuffled to compare machines
 

@@ -19,17 +19,17 @@ from safetensors import SafetensorError
 from safetensors.torch import load
 from torch import Tensor
 
-from coterie.errors import CheckpointError
-from coterie.shards.weights_files import (
+from coterie.data.pretrained.weights_files import (
     DTYPE_NAMES,
     METADATA_KEY,
     TensorFiles,
     TensorInfo,
     file_header,
 )
-from coterie.shards.weights_files import (
+from coterie.data.pretrained.weights_files import (
     bytes_of as bytes_of,
 )
+from coterie.errors import CheckpointError
 
 TreePath = tuple[str, ...]  # the keys and indices that lead to a value
 

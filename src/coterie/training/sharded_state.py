@@ -17,10 +17,10 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.data.pretrained.weights_files import LocalFile, TensorFiles, TensorPlace
 from coterie.errors import CheckpointError
-from coterie.runs.file_data import FileData
-from coterie.runs.manifest import read_meta, shard_file, shard_files
-from coterie.shards.weights_files import LocalFile, TensorFiles, TensorPlace
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
 from coterie.training.optimizer_state import COUNTS
 from coterie.training.serialization import open_state, pack_state, unpack_state
 from coterie.training.snapshot import MODEL_FILE

@@ -14,7 +14,7 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from coterie.errors import CheckpointError
-from coterie.runs.file_data import FileData, copy_parts
+from coterie.runs.checkpoints.file_data import FileData, copy_parts
 from coterie.training.serialization import Concatenation, state_parts, tensor_parts, unpack_state
 
 MODEL_FILE = "model.safetensors"

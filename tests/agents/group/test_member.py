@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.runs import file_data
+from coterie.runs.checkpoints import file_data
 
 
 def member(env: Any) -> Any:

@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset
 from coterie.agents.profiling import layer_costs
 from coterie.agents.profiling.layer_costs import MAX_LAYERS, layer_names, measure_layers
 from coterie.tasks import Autoencoder, Clusters, Contrastive
-from coterie.tasks.clusters import KMeans
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.unsupervised.clusters import KMeans
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.agents.conftest import run_on_virtual_clock
 from tests.support.stand_in_gpu import stand_in_gpu

@@ -12,7 +12,7 @@ from coterie.agents.profiling.quick_start import StepProfiler
 from coterie.agents.profiling.remembered import FOLDER_VARIABLE, StepRecords
 from coterie.agents.welcome import make_hello
 from coterie.config.job import parse_job
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.tasks.fine_tuning import LanguageModel
 from coterie.transport.control.messages import ProbeSteps
 from tests.agents.conftest import run_on_virtual_clock
 from tests.agents.profiling.test_speed import learner

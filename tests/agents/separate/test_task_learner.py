@@ -19,9 +19,9 @@ from coterie.knowledge import (
 )
 from coterie.knowledge import PrototypeSharing as Means
 from coterie.knowledge.student import Student, StudentBatch
-from coterie.tasks.autoencoder import Autoencoder
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.unsupervised.autoencoder import Autoencoder
 from coterie.training.learner import LearnerSetup
 
 

@@ -18,9 +18,9 @@ from coterie.coordinator.rounds.evaluate_and_save import (
 )
 from coterie.coordinator.state_cost import handover_fraction
 from coterie.leases import epoch_progress
-from coterie.runs.best_weights import BEST_FILE
-from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.failure_rate import MAX_PAUSED_FRACTION, MIN_INTERVAL_S
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.failure_rate import MAX_PAUSED_FRACTION, MIN_INTERVAL_S
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import split_file
 from coterie.world import Device

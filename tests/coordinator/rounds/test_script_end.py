@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from tests.support.coordinator_harness import SCRIPT_JOB

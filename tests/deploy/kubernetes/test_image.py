@@ -2,7 +2,7 @@ import json
 import re
 import shutil
 
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
 from tests.support.deployments import RUN, generate
 
 

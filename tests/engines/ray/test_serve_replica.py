@@ -10,9 +10,9 @@ from coterie.engines.ray import serve_replica
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments, open_replica
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
-from coterie.serving.model import Batching
+from coterie.serving.loading.source import Source
+from coterie.serving.models.model import Batching
 from coterie.serving.replacing import NewerModels
-from coterie.serving.source import Source
 from tests.support.asgi import SumModel, answer_of
 from tests.support.served_run import PATH, REQUEST, make_run
 

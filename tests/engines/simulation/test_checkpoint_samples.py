@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import load
 
 from coterie.leases import count_positions
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log.audit import audit
 from tests.engines.simulation.test_timed_rounds import (
     TIMED,
     Counter,

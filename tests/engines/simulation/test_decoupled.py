@@ -17,7 +17,7 @@ from coterie.agents.group import fragment_client
 from coterie.agents.group.fragment_merger import HeldFragment
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import Played, job, setup, world

@@ -14,7 +14,7 @@ from coterie.agents.group.round_state import PendingReport
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.monitor.screen import efficiency
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World

@@ -20,11 +20,11 @@ from coterie.engines.simulation.plan_and_simulate import (
 )
 from coterie.errors import JobError
 from coterie.planner.explain import explain
-from coterie.runs import checkpoint
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.event_log import read
-from coterie.runs.requests import send_request
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import read
 from coterie.training.learner import ModelLearner
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

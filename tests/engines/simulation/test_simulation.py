@@ -17,8 +17,8 @@ from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.planner.cost.communication import profile_of
-from coterie.runs.audit import Audit, audit
-from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.log.audit import Audit, audit
 from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.tasks.supervised import Supervised

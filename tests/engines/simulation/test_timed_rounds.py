@@ -18,8 +18,8 @@ from coterie.errors import JobError, StrategyError
 from coterie.leases import count_positions
 from coterie.planner.deterministic import check_deterministic, check_script_strategy
 from coterie.planner.exact import check_exact
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log.audit import audit
 from coterie.sync.parser import parse
 from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement import DQN, PPO

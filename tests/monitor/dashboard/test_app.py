@@ -5,8 +5,8 @@ import json
 import pytest
 
 from coterie.monitor.dashboard.catalog import RunCatalog
-from coterie.runs.requests import take_request
-from coterie.runs.run_lock import exclusive_use
+from coterie.runs.folder.requests import take_request
+from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.dashboard import append, dashboard_of, event, fetch, unequal_run
 
 

@@ -5,7 +5,7 @@ import json
 import os
 
 from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun
-from coterie.runs.run_lock import exclusive_use
+from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.dashboard import append, event, unequal_run
 
 

@@ -5,8 +5,8 @@ import pytest
 from coterie.monitor.dashboard import index
 from coterie.monitor.dashboard.index import INDEX_FILE, IndexedLog
 from coterie.monitor.dashboard.view import sections
-from coterie.runs.event_log import read
-from coterie.runs.overview import delete_run
+from coterie.runs.folder.overview import delete_run
+from coterie.runs.log.event_log import read
 from tests.support.dashboard import append, digest_of, event, stored_run, unequal_run
 
 

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from coterie.monitor.dashboard.catalog import RunCatalog
-from coterie.runs.run_lock import exclusive_use
+from coterie.runs.folder.run_lock import exclusive_use
 from tests.support.dashboard import TOKEN, append, dashboard_of, event, stored_run, unequal_run
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.errors import JobError
-from coterie.runs.overview import delete_run
+from coterie.runs.folder.overview import delete_run
 from tests.support.tracked_runs import logged_losses, tensorboard_of, train
 
 SCRIPT = """
@@ -65,7 +65,7 @@ def test_a_federation_is_tracked(tmp_path):
 
 @pytest.mark.processes
 def test_a_script_alone_is_tracked(tmp_path, monkeypatch):
-    from coterie.agents.user_loop.tracked_script import open_run
+    from coterie.scripts.user_loop.tracked_script import open_run
 
     monkeypatch.chdir(tmp_path)
     with open_run:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from coterie.serving.http.openai_api.tool_calls import CallFormat, CallReader, find_call_format
+from coterie.llm.tool_calls import CallFormat, CallReader, find_call_format
 
 TAGS, PREFIX, BARE = CallFormat("<call>", "</call>"), CallFormat("[CALLS]", ""), CallFormat("", "")
 CALL = '{"name": "add", "arguments": {"a": "</call>"}}'

@@ -7,9 +7,9 @@ import pytest
 from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
+from coterie.serving.loading.source import Source
 from coterie.serving.replicas.invitation import Invitation, ReplicaAdmission
-from coterie.serving.source import Source
-from coterie.tasks.allowed_calls import check_calls
+from coterie.tasks.building.allowed_calls import check_calls
 from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Welcome

@@ -7,7 +7,7 @@ import safetensors.torch
 from torch import nn
 
 from coterie.errors import CheckpointError, JobError
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.serving.http.response import Refusal
+from coterie.serving.loading.source import Source
 from coterie.serving.replicas.wire import Request, response_from_frames
-from coterie.serving.source import Source
 from coterie.serving.stages import stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.service import PipelineKeeper, StageSettings

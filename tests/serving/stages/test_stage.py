@@ -12,8 +12,8 @@ import torch
 import yaml
 from safetensors.torch import save_file
 
-from coterie.serving.open import open_model
-from coterie.serving.source import Source
+from coterie.serving.loading.open import open_model
+from coterie.serving.loading.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.pipeline import StagedModel, stage_calls
 from coterie.serving.stages.service import load_stage, store_weights

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 
 from coterie.data.arrays import TensorSpec
-from coterie.serving.preprocessing import Preprocessing
+from coterie.serving.inputs.preprocessing import Preprocessing
+from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.stages.pipeline import StagedModel
-from coterie.serving.torch_model import TorchModel
 from coterie.stages.wire import Message
 
 

@@ -27,7 +27,7 @@ def may_fail(point):
     """Kill the first agent at each point in `kills`, and give it time to return."""
     if Path.cwd().name != "shared":
         return
-    me = sys.modules["coterie.agents.adapters.patching"].current_script.get().me
+    me = sys.modules["coterie.scripts.adapters.patching"].current_script.get().me
     marker = Path(f"killed {point}")
     if point in options.get("kills", []) and me.is_first and not marker.exists():
         marker.touch()

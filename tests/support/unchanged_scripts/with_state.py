@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 options = json.loads(sys.argv[1])
 if options.get("skips"):  # as after a long training
-    importlib.import_module("coterie.agents.ranks.restore.catch_up").MAX_REPEATED_S = 0
+    importlib.import_module("coterie.scripts.ranks.restore.catch_up").MAX_REPEATED_S = 0
 
 
 class Augmented(TensorDataset):

@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.task_specs import LightningSpec
 from coterie.errors import JobError
+from coterie.tasks.building.kinds import from_spec, validate_task
 from coterie.tasks.hooks import NoLoss
-from coterie.tasks.kinds import from_spec, validate_task
 from coterie.tasks.lightning import Lightning, configured, scheduled
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.support.lightning_modules import INPUTS, PAIRS, Meter, Net

@@ -13,8 +13,8 @@ from torch import nn
 import coterie
 from coterie.errors import JobError
 from coterie.launch.evaluate import TrainedAgent
+from coterie.tasks.building.kinds import validate_task
 from coterie.tasks.environments.native import Spread
-from coterie.tasks.kinds import validate_task
 from coterie.tasks.multi_agent import IPPO, SelfPlay
 from coterie.tasks.reinforcement import Adam
 from tests.support.small_games import Nim, Signs

@@ -11,7 +11,7 @@ from torch import nn
 
 import coterie
 from coterie.errors import JobError
-from coterie.runs.event_log import read
+from coterie.runs.log.event_log import read
 
 QUICK = {"num_environments": 16, "n_epochs": 8, "minibatches": 4, "gamma": 0.98, "gae_lambda": 0.8}
 

@@ -14,11 +14,18 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import read_sources, write_sources
-from coterie.data.model_files import SENDABLE_FILES, names_own_code
-from coterie.data.received_models import write_origin
+from coterie.data.pretrained.model_files import SENDABLE_FILES, names_own_code
+from coterie.data.pretrained.received_models import write_origin
 from coterie.errors import JobError
-from coterie.runs.backup_folder import CODE_FILES, DATA, INPUTS, MODELS, RUN_FILES, BackupFolder
-from coterie.runs.backup_job import portable_job
+from coterie.runs.folder.backup_folder import (
+    CODE_FILES,
+    DATA,
+    INPUTS,
+    MODELS,
+    RUN_FILES,
+    BackupFolder,
+)
+from coterie.runs.folder.backup_job import portable_job
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download

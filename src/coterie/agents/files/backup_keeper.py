@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from coterie.agents.files.backup_copy import BackupCopy
 from coterie.errors import quoted
-from coterie.runs.event_text import printable
+from coterie.runs.log.event_text import printable
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.messages import BACKUP_STATUS, BackupReport, BackupStatus

@@ -10,9 +10,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from coterie.agents.adapters.import_hooks import after_import
-from coterie.data.received_models import BACKUP_MODELS_VARIABLE, received_model
-from coterie.runs.backup_folder import INPUTS, MODELS
+from coterie.data.pretrained.received_models import BACKUP_MODELS_VARIABLE, received_model
+from coterie.machine.import_hooks import after_import
+from coterie.runs.folder.backup_folder import INPUTS, MODELS
 
 # The modules of transformers that define `from_pretrained`. If one of them is renamed, its classes
 # simply keep using the Hub.

@@ -16,10 +16,10 @@ from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
-from coterie.data import model_cache
-from coterie.data.model_files import SENDABLE_FILES, cached_snapshot, has_all_weights
+from coterie.data.pretrained import model_cache
+from coterie.data.pretrained.model_files import SENDABLE_FILES, cached_snapshot, has_all_weights
 from coterie.errors import CoterieError, JobError
-from coterie.runs.event_text import printable
+from coterie.runs.log.event_text import printable
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download

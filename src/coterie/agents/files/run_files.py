@@ -12,8 +12,8 @@ from coterie.agents.files.backup_keeper import BackupKeeper
 from coterie.agents.files.from_pretrained import redirect_from_pretrained
 from coterie.agents.files.models import ModelReceiver
 from coterie.config.job import parse_job
-from coterie.data.received_models import models_from
-from coterie.runs.backup_folder import BackupFolder
+from coterie.data.pretrained.received_models import models_from
+from coterie.runs.folder.backup_folder import BackupFolder
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.fetch.client import FetchClient
 

@@ -43,7 +43,7 @@ from coterie.config.best_metric import WantedWeights
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
-from coterie.runs.best_weights import BestScore
+from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.sync.fragments import is_large
 from coterie.tracebacks import is_of_user_code
 from coterie.training.parameter_vector import return_freed_memory

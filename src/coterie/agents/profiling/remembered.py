@@ -17,7 +17,7 @@ import torch
 
 import coterie
 from coterie.machine.atomic_file import atomic_write
-from coterie.runs.liveness import file_age_s
+from coterie.runs.folder.liveness import file_age_s
 from coterie.training.learner import ModelLearner
 from coterie.transport.control.message_base import (
     Count,

@@ -21,7 +21,7 @@ from coterie.agents.profiling.remembered import StepRecords, StepTimes, recall, 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from torch import Tensor
 
 from coterie.agents.runtime.file_sender import FileCopy, FileSender
-from coterie.runs.best_weights import BEST_FILE, BestScore
+from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import CHUNK_BYTES, StateChunk

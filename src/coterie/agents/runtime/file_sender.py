@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from queue import SimpleQueue
 
-from coterie.runs.file_data import Parts, SeekableData, copy_to_disk, copy_to_memory
-from coterie.runs.pieces import piece_spans
-from coterie.runs.staged_files import StagedFile, stage
+from coterie.runs.checkpoints.file_data import Parts, SeekableData, copy_to_disk, copy_to_memory
+from coterie.runs.checkpoints.pieces import piece_spans
+from coterie.runs.checkpoints.staged_files import StagedFile, stage
 from coterie.transport.control import file_offers
 from coterie.transport.control.channel import COORDINATOR_TIMEOUT_S, ControlClient
 from coterie.transport.control.file_chunks import split_file

@@ -44,7 +44,7 @@ from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.torch_device import device_time_s
 from coterie.runs.limits import Limits
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.datasets.data_signature import describe_data
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import LearnerSetup, ModelLearner

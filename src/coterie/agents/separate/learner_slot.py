@@ -17,7 +17,7 @@ from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec
 from coterie.knowledge.exchange import KnowledgeExchange
-from coterie.runs.best_weights import BestScore, best_file
+from coterie.runs.checkpoints.best_weights import BestScore, best_file
 from coterie.runs.limits import RecentLoss
 from coterie.tasks.multi_agent import IPPO
 from coterie.tasks.reinforcement import PPO

@@ -21,8 +21,8 @@ from coterie.knowledge.table_fusion import TableFusion
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import ReceivedUpdates, UpdateStore
 from coterie.sync.codecs import Bf16, Codec, Fp16, Int4, Int8, TopK
-from coterie.tasks.references import instantiate
-from coterie.tasks.samples import batches, extract_inputs, resolve_dataset
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.datasets.samples import batches, extract_inputs, resolve_dataset
 
 SHARE_PATTERNS = {"trunk": "trunk.*", "all": "*"}
 TOP_FRACTION = 0.1  # of the values of an update that topk sends

@@ -26,7 +26,7 @@ from coterie.planner.cost.speed_update import (
 )
 from coterie.planner.cost.throughput import MemberTimings, StepTiming
 from coterie.planner.partition.pipelines import pipeline_times_s
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Strategy
 from coterie.transport.control.messages import RoundReport

@@ -21,7 +21,7 @@ from coterie.planner.cost.member_trust import (
 )
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import batch_capacity
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control.messages import RoundReport
 
 FIRST_WAIT_S = 60.0  # until an excluded agent is retried; doubles each time

@@ -42,7 +42,7 @@ from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
 from coterie.planner.exact import approximation_notice, decide_exactly, prefer_exact
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 

@@ -15,13 +15,14 @@ from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
 from coterie.data.images import list_images
 from coterie.errors import CheckpointError, CoterieError
-from coterie.runs import checkpoint, events
-from coterie.runs.backup_folder import CHECKPOINT, OUTGOING
-from coterie.runs.event_text import format_duration
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.liveness import mark_alive
-from coterie.runs.manifest import META_FILE, read_meta
-from coterie.runs.requests import send_request
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.manifest import META_FILE, read_meta
+from coterie.runs.folder.backup_folder import CHECKPOINT, OUTGOING
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log import events
+from coterie.runs.log.event_text import format_duration
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.endpoint import FetchError

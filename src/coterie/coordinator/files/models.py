@@ -14,13 +14,13 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import read_sources
-from coterie.data.model_files import (
+from coterie.data.pretrained.model_files import (
     download_snapshot,
     has_all_weights,
     is_model_folder,
     model_files,
 )
-from coterie.data.received_models import backup_model, read_origin
+from coterie.data.pretrained.received_models import backup_model, read_origin
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.files import BlockServer

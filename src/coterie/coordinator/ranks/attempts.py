@@ -17,7 +17,7 @@ from coterie.planner.placement.ranks import (
     overfull,
     suggest_ranks,
 )
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.rank_messages import RankOrder, RankSlot
 

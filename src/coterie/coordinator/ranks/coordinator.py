@@ -23,8 +23,8 @@ from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.user_scripts import output_events
 from coterie.coordinator.waits import Wait, WaitMonitor
 from coterie.machine.child_process import MAX_RESTARTS
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer

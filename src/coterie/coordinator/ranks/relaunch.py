@@ -9,7 +9,7 @@ from coterie.coordinator.ranks.run_state import RanksRun
 from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.run_state import Run
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control.rank_messages import Relaunch
 
 

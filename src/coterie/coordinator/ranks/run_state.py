@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from coterie.config.job import Job
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
-from coterie.runs.file_data import FileData
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.limits import RecentSpeed
+from coterie.runs.log import events
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import StateChunk

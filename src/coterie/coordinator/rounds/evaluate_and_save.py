@@ -36,10 +36,10 @@ from coterie.coordinator.state_cost import (
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.planner.partition.evaluation import divide_evaluation
-from coterie.runs import events
-from coterie.runs.checkpoint import describe_layout
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
+from coterie.runs.checkpoints.checkpoint import describe_layout
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferWeights
 from coterie.world import World

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import chunk_sizes_bytes
-from coterie.runs.file_data import FileData
-from coterie.runs.stored_weights import WEIGHTS_FILE
-from coterie.runs.weights_file import WeightsFile
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.stored_weights import WEIGHTS_FILE
+from coterie.runs.checkpoints.weights_file import WeightsFile
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import split_file
 

@@ -7,10 +7,10 @@ from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.uploads import Upload
 from coterie.coordinator.state_cost import chunk_sizes_bytes, request_sizes_bytes
-from coterie.runs.best_weights import BEST_FILE
-from coterie.runs.events import RunWarning
-from coterie.runs.file_data import FileData
-from coterie.runs.stored_weights import WEIGHTS_FILE
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.stored_weights import WEIGHTS_FILE
+from coterie.runs.log.events import RunWarning
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.file_offers import (

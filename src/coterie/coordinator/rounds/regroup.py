@@ -26,7 +26,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, StrategyError, TrainingError
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 from coterie.world import Link

@@ -21,7 +21,7 @@ from coterie.leases import MIN_MEMBER_SAMPLES, count_positions, count_steps
 from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import uniform_batch
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.world import World
 

@@ -17,7 +17,7 @@ from coterie.coordinator.waits import Steps
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.speed_update import is_jump
 from coterie.planner.cost.throughput import Throughput
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.world import Option
 

@@ -20,9 +20,9 @@ from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, fi
 from coterie.coordinator.state.agents import AgentRecord, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.waits import Wait, WaitMonitor
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.limits import PROGRESS_INTERVAL_S
+from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer

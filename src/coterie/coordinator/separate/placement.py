@@ -11,7 +11,7 @@ from coterie.planner.placement.learners import (
     assign_learners,
     describe_colocation,
 )
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.transport.control.messages import AffinityReport
 
 PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move is worthwhile

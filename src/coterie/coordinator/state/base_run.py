@@ -10,12 +10,12 @@ from typing import Any, Generic, TypeVar
 from coterie.config.job import Job
 from coterie.config.user_code import digests
 from coterie.coordinator.state.membership import AgentRegistry
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.events import Offence, Record, RunWarning
-from coterie.runs.file_data import FileData
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.staged_files import StagedFile, adopt
 from coterie.runs.limits import Limits
-from coterie.runs.staged_files import StagedFile, adopt
+from coterie.runs.log import events
+from coterie.runs.log.events import Offence, Record, RunWarning
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise, permutations
 
 from coterie.coordinator.state.agents import EVICT_AFTER_S, AgentRecord, FailureDetector, Liveness
-from coterie.runs.failure_rate import failures_per_s
+from coterie.runs.checkpoints.failure_rate import failures_per_s
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
 

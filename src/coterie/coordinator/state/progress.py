@@ -13,11 +13,11 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state.shown_output import ShownOutput
 from coterie.coordinator.state.step_losses import StepLosses
 from coterie.coordinator.state.uploads import Uploads
-from coterie.runs.best_weights import BEST_FILE
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.file_data import FileData
+from coterie.runs.checkpoints.best_weights import BEST_FILE
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.weights_file import WeightsFile
 from coterie.runs.limits import RecentLoss
-from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import BatchDivision, RoundReport, Scores

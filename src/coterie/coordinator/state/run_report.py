@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
 

@@ -23,8 +23,8 @@ from coterie.planner.deterministic import (
     check_script_strategy,
 )
 from coterie.planner.partition.pipelines import cuts_of
-from coterie.runs import events
-from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.log import events
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint

@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from coterie.runs.draft_file import DraftFile, UploadedFile
-from coterie.runs.file_data import FileData
-from coterie.runs.manifest import digest
-from coterie.runs.pieces import PIECE_BYTES, Piece, PieceSpool
-from coterie.runs.staged_files import StagedFile
+from coterie.runs.checkpoints.draft_file import DraftFile, UploadedFile
+from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.checkpoints.manifest import digest
+from coterie.runs.checkpoints.pieces import PIECE_BYTES, Piece, PieceSpool
+from coterie.runs.checkpoints.staged_files import StagedFile
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.file_offers import SPARE_FILE, FileOffer, PieceId, PieceRequest

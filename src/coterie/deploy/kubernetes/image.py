@@ -10,7 +10,7 @@ from pathlib import Path
 
 from coterie.deploy.kubernetes.conventions import USER_ID
 from coterie.deploy.output_folder import RECORD_FILE
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 
 # These files mark the folders of deployments, runs, keys and virtual environments.

@@ -19,7 +19,7 @@ from typing import Any
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.ray.cluster_probe import with_token_auth
 from coterie.machine.child_process import last_log_line
-from coterie.runs import events
+from coterie.runs.log import events
 
 PLACER_LOG_NAME = "ray"
 RESTART_DELAY_S = 5.0  # until a placer that ended is started again

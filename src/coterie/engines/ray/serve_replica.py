@@ -16,14 +16,14 @@ from coterie.config.user_code import check_shippable, read_sources, write_source
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.model import batching_of
+from coterie.serving.loading.source import Source
+from coterie.serving.models.model import batching_of
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.serving_log import reporting
-from coterie.serving.source import Source
 
 if TYPE_CHECKING:
-    from coterie.serving.model import ServedModel
+    from coterie.serving.models.model import ServedModel
 
 AskHost = Callable[..., Any]  # calls a method of a `RunHost` by name
 
@@ -117,7 +117,7 @@ def open_replica(
 def _models(
     arguments: ServeArguments, ask_host: AskHost | None, stack: ExitStack
 ) -> NewerModels[ServedModel]:
-    from coterie.serving.open import newest_version, open_model  # only replicas load torch
+    from coterie.serving.loading.open import newest_version, open_model  # only replicas load torch
     from coterie.serving.replicas.joined import open_sent
 
     options: dict[str, Any] = {

@@ -26,15 +26,15 @@ from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import fork_random_state
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.partition.pipelines import cuts_of
-from coterie.runs import events
-from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.event_log import StoredEvents
-from coterie.runs.event_text import Event, EventCallback
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.run_folder import open_run_folder
 from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import Event, EventCallback
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.runs.run_folder import open_run_folder
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import Only

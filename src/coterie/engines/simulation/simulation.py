@@ -24,8 +24,8 @@ from coterie.engines.simulation.effect_engine import EffectEngine
 from coterie.engines.simulation.faults import Fault, degraded
 from coterie.errors import Aborted, CoterieError
 from coterie.machine.resources import MEMORY_FRACTION
-from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
-from coterie.runs.events import FaultInjected
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.log.events import FaultInjected
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferClosed, PieceRequest

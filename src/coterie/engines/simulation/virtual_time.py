@@ -12,8 +12,8 @@ from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.coordinator import Coordinator
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
-from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.events import Checkpoint, Record
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.log.events import Checkpoint, Record
 from coterie.transport.control import messages
 
 MESSAGE_LATENCY_S = 0.001  # for control messages

@@ -27,7 +27,7 @@ from starlette.routing import Route
 from coterie.errors import CoterieError
 from coterie.monitor.dashboard import metrics
 from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun
-from coterie.runs.requests import REQUESTS, RunRequest, send_request
+from coterie.runs.folder.requests import REQUESTS, RunRequest, send_request
 
 PAGE_FOLDER = Path(__file__).with_name("page")
 UPDATE_S = 1.0

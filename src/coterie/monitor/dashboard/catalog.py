@@ -17,10 +17,10 @@ from coterie.errors import CoterieError
 from coterie.monitor.dashboard.index import IndexedLog
 from coterie.monitor.dashboard.view import run_state, sections
 from coterie.monitor.settings import read_settings
-from coterie.runs.event_text import json_numbers, number_of, printable
-from coterie.runs.find_run import EVENTS_FILE, runs_in
-from coterie.runs.overview import overview_of
-from coterie.runs.run_lock import find_user
+from coterie.runs.folder.find_run import EVENTS_FILE, runs_in
+from coterie.runs.folder.overview import overview_of
+from coterie.runs.folder.run_lock import find_user
+from coterie.runs.log.event_text import json_numbers, number_of, printable
 
 MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 

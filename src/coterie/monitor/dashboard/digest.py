@@ -12,7 +12,7 @@ from coterie.monitor.curves import Position, scalars
 from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord, Timeline
 from coterie.monitor.knowledge_report import TransferTally
 from coterie.planner.cost.throughput import NUM_RECENT_REPORTS
-from coterie.runs.event_text import (
+from coterie.runs.log.event_text import (
     Event,
     describe_event,
     join_some,
@@ -22,7 +22,7 @@ from coterie.runs.event_text import (
     text_of,
     texts_of,
 )
-from coterie.runs.plan_text import describe_plan, strategy_name, with_strategy_names
+from coterie.runs.log.plan_text import describe_plan, strategy_name, with_strategy_names
 
 MAX_ALTERNATIVES = 8
 SETTLED_S = 10.0

@@ -20,7 +20,7 @@ from pydantic import NonNegativeInt, TypeAdapter
 from coterie import __version__
 from coterie.machine.atomic_file import atomic_write
 from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
 
 INDEX_FILE = "events.index"
 VERSION = f"{__version__}/3"  # Increment this when the same events give a different digest.

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from coterie.monitor.dashboard import view
 from coterie.monitor.dashboard.digest import Digest
-from coterie.runs.event_text import number_of
+from coterie.runs.log.event_text import number_of
 
 MEDIA_TYPE = "text/plain; version=0.0.4"
 METRICS = {  # Each name gets the prefix `coterie_`. Names that end in _total are counters.

@@ -10,7 +10,8 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
 from coterie.monitor.dashboard.digest import Digest, Series
 from coterie.monitor.run_view import contribution_bytes
-from coterie.runs.event_text import (
+from coterie.runs.limits import BUDGET_KEYS
+from coterie.runs.log.event_text import (
     Event,
     describe_stop,
     json_numbers,
@@ -20,7 +21,6 @@ from coterie.runs.event_text import (
     numbers_of,
     text_of,
 )
-from coterie.runs.limits import BUDGET_KEYS
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # Marks an interval of an agent's history in which it was absent.

@@ -14,8 +14,9 @@ from typing import IO, Any
 from coterie.errors import JobError
 from coterie.monitor.curves import Curves, Point
 from coterie.monitor.settings import Settings, differing, read_settings
-from coterie.runs.event_log import follow
-from coterie.runs.event_text import (
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import follow
+from coterie.runs.log.event_text import (
     BLANK,
     format_duration,
     format_number,
@@ -23,7 +24,6 @@ from coterie.runs.event_text import (
     json_numbers,
     printable,
 )
-from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.spreadsheet_text import escape_formula
 
 NUM_DEFAULT_CURVES = 4

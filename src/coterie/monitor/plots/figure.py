@@ -16,7 +16,7 @@ from coterie.errors import JobError
 from coterie.monitor.curves import Point
 from coterie.monitor.plots.comparison import RunCurves
 from coterie.monitor.settings import differing
-from coterie.runs.event_text import BLANK, printable
+from coterie.runs.log.event_text import BLANK, printable
 
 MAX_CURVES, MAX_RUNS = 16, 40
 MAX_POINTS = 300  # A line with more points is averaged.

@@ -17,7 +17,7 @@ from coterie.monitor.plots.comparison import RunCurves, default_curves
 from coterie.monitor.plots.files import figure_of
 from coterie.monitor.screen_state import ScreenState
 from coterie.monitor.summary_table import load_lines
-from coterie.runs.event_text import Event, text_of
+from coterie.runs.log.event_text import Event, text_of
 
 WIDTH = 100
 MIN_INTERVAL_S = 0.5

@@ -23,8 +23,8 @@ from coterie.monitor.trackers.backends import (
     WandB,
 )
 from coterie.monitor.trackers.forwarder import Forwarder, weight_files
-from coterie.runs.event_log import follow
-from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.log.event_log import follow
 from coterie.runs.tracker_processes import ERROR_PREFIX
 
 TRACKERS: Mapping[str, Callable[[TrackedRun], Tracker]] = {

@@ -10,9 +10,9 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.settings import read_settings
 from coterie.monitor.trackers.backends import Outcome, Row, TrackedRun, Tracker
-from coterie.runs.checkpoint import run_checkpoints
-from coterie.runs.event_text import Event
-from coterie.runs.stored_weights import WEIGHTS_FILE
+from coterie.runs.checkpoints.checkpoint import run_checkpoints
+from coterie.runs.checkpoints.stored_weights import WEIGHTS_FILE
+from coterie.runs.log.event_text import Event
 
 MAX_ROWS = 200  # The number of rows that are sent at once.
 

@@ -14,11 +14,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, cast
 
-from coterie.errors import CoterieError, quoted
+from coterie.errors import CoterieError, Unavailable, quoted
+from coterie.llm.generation.request import ContextExceeded, InvalidRequest
 from coterie.serving.async_engine import AsyncEngine
-from coterie.serving.batching import Batcher, Unavailable
+from coterie.serving.batching import Batcher
 from coterie.serving.figures import ServingFigures
-from coterie.serving.generation.request import ContextExceeded, InvalidRequest
 from coterie.serving.http import tf_serving, uploads
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
@@ -50,7 +50,7 @@ from coterie.serving.http.table_responses import (
     table_columns,
     write_table_predictions,
 )
-from coterie.serving.model import Arrays, ServedModel, batching_of, is_language_model
+from coterie.serving.models.model import Arrays, ServedModel, batching_of, is_language_model
 from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")

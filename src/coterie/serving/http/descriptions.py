@@ -10,7 +10,6 @@ from pydantic import TypeAdapter
 
 from coterie import __version__
 from coterie.data.arrays import TensorSpec
-from coterie.serving.class_predictions import PREDICTION, PROBABILITY
 from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model
 from coterie.serving.http.openai_api.parameters import (
@@ -22,7 +21,8 @@ from coterie.serving.http.openai_api.parameters import (
 from coterie.serving.http.response import CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, MODELS_PATH
 from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
-from coterie.serving.model import ServedModel, batching_of
+from coterie.serving.models.model import ServedModel, batching_of
+from coterie.serving.outputs.class_predictions import PREDICTION, PROBABILITY
 
 SCHEMAS = "#/components/schemas/"
 _ERROR = {"type": "object", "properties": {"error": {"type": "string"}}, "required": ["error"]}

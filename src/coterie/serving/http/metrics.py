@@ -16,7 +16,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from coterie.serving.figures import LATENCY_LIMITS_S, ServingFigures
-from coterie.serving.model import ServedModel
+from coterie.serving.models.model import ServedModel
 
 
 def render_metrics(figures: ServingFigures, model: ServedModel) -> tuple[bytes, bytes]:

@@ -31,8 +31,8 @@ from coterie.serving.http.tensors import (
     json_from_array,
     parse_json,
 )
-from coterie.serving.input_forms import Form, forms_named, input_forms, read_first
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.inputs.input_forms import Form, forms_named, input_forms, read_first
+from coterie.serving.models.model import Arrays, ServedModel
 
 MAX_CACHED_BYTES = 4096  # Clients that send binary tensors repeat the same short JSON part.
 NUM_CACHED = 256

@@ -14,7 +14,7 @@ import orjson
 from coterie.serving.http import descriptions
 from coterie.serving.http.descriptions import describe_api
 from coterie.serving.http.response import MODELS_PATH, Receive, Refusal, Response, json_response
-from coterie.serving.model import ServedModel
+from coterie.serving.models.model import ServedModel
 
 RequestHeaders = Mapping[bytes, bytes]
 Handler = Callable[[RequestHeaders, Receive], Awaitable[Response]]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import uvicorn
 
 from coterie.errors import quoted
-from coterie.runs.liveness import mark_alive
+from coterie.runs.folder.liveness import mark_alive
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.response import (

@@ -10,8 +10,8 @@ import orjson
 from coterie.config.table_spec import ColumnSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.table_encoding import unfamiliar_values
-from coterie.serving.class_predictions import describe_outputs
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.models.model import Arrays, ServedModel
+from coterie.serving.outputs.class_predictions import describe_outputs
 
 
 def table_columns(model: ServedModel) -> Sequence[ColumnSpec]:

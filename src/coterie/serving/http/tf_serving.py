@@ -22,8 +22,14 @@ from coterie.errors import JobError
 from coterie.serving.http.open_inference import check_shape, refuse_generation_options
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array, parse_json
-from coterie.serving.input_forms import Form, forms_named, input_forms, read_first, reader_for
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.inputs.input_forms import (
+    Form,
+    forms_named,
+    input_forms,
+    read_first,
+    reader_for,
+)
+from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.rows import rows_first
 
 DEFAULT_SIGNATURE = "serving_default"

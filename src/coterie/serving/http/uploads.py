@@ -10,9 +10,9 @@ from email.parser import HeaderParser
 import orjson
 
 from coterie.data.arrays import as_objects
-from coterie.serving.class_predictions import describe_outputs
 from coterie.serving.http.response import Refusal
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.models.model import Arrays, ServedModel
+from coterie.serving.outputs.class_predictions import describe_outputs
 from coterie.serving.rows import batch_axes, rows_first
 
 MAX_FILES = 1024

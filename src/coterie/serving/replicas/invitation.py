@@ -17,8 +17,8 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.errors import CoterieError, JobError, quoted
+from coterie.serving.loading.source import ADAPTER_FILE, Source
 from coterie.serving.replicas.model_files import ModelFiles
-from coterie.serving.source import ADAPTER_FILE, Source
 from coterie.stages.admission import ReplicaAdmission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome

@@ -13,12 +13,12 @@ from typing import Any
 
 import yaml
 
-from coterie.data.received_models import received_model
+from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 from coterie.machine.event_loop import run_with_sockets
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.model import ServedModel
-from coterie.serving.open import open_model
+from coterie.serving.loading.open import open_model
+from coterie.serving.models.model import ServedModel
 from coterie.serving.replicas.model_files import LOAD, ModelFiles
 from coterie.serving.replicas.replica import ending_on_hang, respond
 from coterie.transport.control.keys import JoinKey

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coterie.data.model_files import HUGGINGFACE_FILES
-from coterie.runs.best_weights import best_file
+from coterie.data.pretrained.model_files import HUGGINGFACE_FILES
+from coterie.runs.checkpoints.best_weights import best_file
+from coterie.runs.checkpoints.stored_weights import StoredWeights
 from coterie.runs.signature import SIGNATURE_EVENT
-from coterie.runs.stored_weights import StoredWeights
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
 
 EVENTS_FILE = "events.jsonl"
 LOAD = b"LOAD"  # sent in place of an HTTP method to load a new model
@@ -71,7 +71,9 @@ def _weights_file(weights: StoredWeights) -> bytes | memoryview:
     """Return the contents of one safetensors file with all weights."""
     if not weights.shards:
         return _mapped(weights.path)
-    from coterie.shards.weights_files import TensorFiles  # A front otherwise needs no torch.
+    from coterie.data.pretrained.weights_files import (
+        TensorFiles,  # A front otherwise needs no torch.
+    )
 
     return b"".join(TensorFiles.open(weights.paths).blocks())
 

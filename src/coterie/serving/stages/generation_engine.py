@@ -13,14 +13,14 @@ from concurrent.futures import Future
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from coterie.serving.batching import Unavailable
-from coterie.serving.generation.base_engine import BaseEngine, StepOutputs, as_failure
-from coterie.serving.generation.engine_thread import STOPPED
-from coterie.serving.generation.request import GenerationError, Limits
-from coterie.serving.generation.sampling import Sampled
-from coterie.serving.generation.scheduler import Batch, Scheduler, Sequence
+from coterie.errors import Unavailable
+from coterie.llm.generation.base_engine import BaseEngine, StepOutputs, as_failure
+from coterie.llm.generation.engine_thread import STOPPED
+from coterie.llm.generation.request import GenerationError, Limits
+from coterie.llm.generation.sampling import Sampled
+from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
-from coterie.serving.stages.generation_wire import write_sampling
+from coterie.stages.generation.wire import write_sampling
 
 POLL_S = 0.02  # A step returns after this time, so that its caller can add and cancel requests.
 MAX_LOSSES = 4  # without a new token, because the request itself may be what ends the agents

@@ -11,10 +11,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from coterie.serving.generation.request import GenerationError
-from coterie.serving.generation.sampling import Sampled
-from coterie.serving.generation.scheduler import Batch, Chunk, Release
-from coterie.serving.stages.generation_wire import Json, read_sampled, write_batch
+from coterie.llm.generation.request import GenerationError
+from coterie.llm.generation.sampling import Sampled
+from coterie.llm.generation.scheduler import Batch, Chunk, Release
+from coterie.stages.generation.wire import Json, read_sampled, write_batch
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.wire import Message
 from coterie.transport.data.calls import CallLost

@@ -13,23 +13,23 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
+from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
+from coterie.llm.generation.request import Limits
 from coterie.runs.signature import Signature
-from coterie.serving.generation.base_engine import end_tokens, model_context_tokens
-from coterie.serving.generation.load import find_tokenizer
-from coterie.serving.generation.request import Limits
-from coterie.serving.language_model import LanguageModel
-from coterie.serving.load import TrainedModel
-from coterie.serving.model import Arrays
-from coterie.serving.open import merged_use
+from coterie.serving.loading.load import TrainedModel
+from coterie.serving.loading.load_engine import find_tokenizer
+from coterie.serving.loading.open import merged_use
+from coterie.serving.loading.source import Source
+from coterie.serving.models.language_model import LanguageModel
+from coterie.serving.models.model import Arrays
 from coterie.serving.replacing import NewerModels
-from coterie.serving.source import Source
 from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_keeper import GenerationKeeper, SplitSettings
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
 from coterie.shards.check import check_architecture
 from coterie.shards.skeleton import empty_model
-from coterie.shards.weights import ModelSource
 from coterie.stages.pool import AgentPool
 from coterie.transport.control.port_forwarder import cancel_all
 

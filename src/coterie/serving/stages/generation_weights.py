@@ -9,16 +9,16 @@ from functools import cached_property
 from pathlib import Path
 
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
-from coterie.data.pretrained import load_config
+from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
-from coterie.serving.sentence_embeddings import MODULES_FILE
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
+from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
 from coterie.shards.size import model_size
-from coterie.shards.weights import ModelSource, open_weights
-from coterie.shards.weights_files import TensorFiles
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message

@@ -17,17 +17,17 @@ from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
-from coterie.serving.load import TrainedModel, built_by_user, fitting_weights, read_stored
-from coterie.serving.made_up_inputs import make_up_inputs
-from coterie.serving.open import describe_model
-from coterie.serving.preprocessing import arrange_inputs
-from coterie.serving.source import Source
-from coterie.serving.torch_model import TorchModel, name_outputs
-from coterie.tasks.data_signature import INPUT
+from coterie.serving.inputs.made_up_inputs import make_up_inputs
+from coterie.serving.inputs.preprocessing import arrange_inputs
+from coterie.serving.loading.load import TrainedModel, built_by_user, fitting_weights, read_stored
+from coterie.serving.loading.open import describe_model
+from coterie.serving.loading.source import Source
+from coterie.serving.models.torch_model import TorchModel, name_outputs
+from coterie.tasks.building.kinds import model_source
+from coterie.tasks.building.table_task import build_model
+from coterie.tasks.datasets.data_signature import INPUT
+from coterie.tasks.datasets.samples import built
 from coterie.tasks.image_models import build_image_model
-from coterie.tasks.kinds import model_source
-from coterie.tasks.samples import built
-from coterie.tasks.table_task import build_model
 from coterie.training.pipeline_stages import split_model
 from coterie.world import Layer
 

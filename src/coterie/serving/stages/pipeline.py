@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.model import Arrays
+from coterie.serving.models.model import Arrays
+from coterie.serving.models.torch_model import TorchModel, as_array
 from coterie.serving.replicas.replica import respond
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
-from coterie.serving.torch_model import TorchModel, as_array
 from coterie.stages.pool import RemoteAgent, StageFailed
 from coterie.stages.wire import Message
 from coterie.transport.data.calls import CallLost

@@ -15,7 +15,8 @@ from coterie.config.job import parse_job
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.machine.torch_device import device_id, device_time_s, free_bytes
 from coterie.runs.signature import Signature
-from coterie.serving.source import Source
+from coterie.serving.loading.source import Source
+from coterie.serving.models.torch_model import name_outputs
 from coterie.serving.stages.outline import (
     IN_MEMORY,
     NO_MEMORY,
@@ -25,7 +26,6 @@ from coterie.serving.stages.outline import (
     named_tensors,
     pass_sample,
 )
-from coterie.serving.torch_model import name_outputs
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 

@@ -15,19 +15,19 @@ from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
-from coterie.data.chat_examples import Example
+from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.llm.chat_examples import Example
+from coterie.llm.packing import count_labels, input_length, pack
 from coterie.machine.precision import fastest_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
 from coterie.shards.size import model_size, trained_layout
 from coterie.shards.tiny_copy import can_pack
-from coterie.shards.weights import ModelSource, open_weights
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
-from coterie.tasks.language_model.packing import count_labels, input_length, pack
-from coterie.tasks.language_model.task import LanguageModel
+from coterie.tasks.fine_tuning import LanguageModel
 
 
 class SplitLanguageModel:

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import NonFiniteError, TrainingError
-from coterie.runs import events
+from coterie.llm.seeds import named_seed
+from coterie.runs.log import events
 from coterie.shards.passes import private_random_state
 from coterie.stages.training.calls import Result, run_all
 from coterie.stages.training.codecs import EXACT
@@ -26,7 +27,6 @@ from coterie.stages.training.placement import Placement
 from coterie.stages.training.state import save_stage
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask
-from coterie.tasks.language_model.seeds import named_seed
 from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost

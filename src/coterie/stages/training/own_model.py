@@ -18,8 +18,8 @@ from coterie.shards.own_model_check import CheckedModel, check_own_model
 from coterie.shards.passes import private_random_state
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
-from coterie.tasks.kinds import from_spec_on
-from coterie.tasks.references import instantiate
+from coterie.tasks.building.kinds import from_spec_on
+from coterie.tasks.building.references import instantiate
 from coterie.tasks.supervised import Supervised
 from coterie.training.random_state import initial_seed
 from coterie.types import Batch, Layout

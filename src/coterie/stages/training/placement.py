@@ -11,7 +11,7 @@ from dataclasses import asdict
 from coterie.model_split import PlannedStage, SplitPlan, Training
 from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
-from coterie.runs import events
+from coterie.runs.log import events
 from coterie.stages.pool import AgentPool, RemoteAgent
 from coterie.stages.training.calls import RemoteStage, run_all
 from coterie.stages.training.report import SplitReport

@@ -11,9 +11,9 @@ import psutil
 from coterie.errors import format_size
 from coterie.machine.memory_limit import peak_resident_bytes
 from coterie.model_split import SplitPlan
-from coterie.runs import events
-from coterie.runs.plan_text import split_strategy
-from coterie.runs.process_logs import COORDINATOR
+from coterie.runs.log import events
+from coterie.runs.log.plan_text import split_strategy
+from coterie.runs.log.process_logs import COORDINATOR
 from coterie.runs.recorder import MemoryEvents
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.calls import run_all

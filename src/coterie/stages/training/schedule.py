@@ -10,7 +10,7 @@ from typing import Any
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, UserCodeError, quoted
 from coterie.stages.training.task import optimizer_factory
-from coterie.tasks.references import instantiate
+from coterie.tasks.building.references import instantiate
 from coterie.training.optimizer_state import check_optimizer_kind, step_after_epoch
 from coterie.training.shard_optimizer import hyperparameters, set_hyperparameters, whole_optimizer
 from coterie.types import Layout

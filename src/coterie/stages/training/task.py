@@ -14,7 +14,7 @@ from coterie.config.job import Job
 from coterie.model_split import ModelSize, Shard, Training
 from coterie.stages.pool import RemoteAgent
 from coterie.tasks.base import IndexedTask
-from coterie.tasks.references import instantiate
+from coterie.tasks.building.references import instantiate
 from coterie.training.shard_optimizer import OptimizerFactory
 from coterie.types import Layout
 

@@ -11,7 +11,7 @@ from pydantic import TypeAdapter
 
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.atomic_file import atomic_write
-from coterie.runs.manifest import digest
+from coterie.runs.checkpoints.manifest import digest
 from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
 
 LEDGER_FILE = "privacy.json"

@@ -24,7 +24,10 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError, quoted
+from coterie.machine.torch_modules import device_of
 from coterie.tasks.base import DatasetTask
+from coterie.tasks.datasets.passes import as_map_style
+from coterie.tasks.datasets.samples import Collate, ModelSource, batches, built, gather, to_device
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks
 from coterie.tasks.lightning.module_hooks import call_hook, call_step, check_supported, overrides
 from coterie.tasks.lightning.optimizers import configured
@@ -35,8 +38,6 @@ from coterie.tasks.lightning.trainer_view import (
     attached,
     state_of,
 )
-from coterie.tasks.passes import as_map_style
-from coterie.tasks.samples import Collate, ModelSource, batches, built, device_of, gather, to_device
 from coterie.types import Batch
 
 SKIP_EPOCH = -1  # what `on_train_batch_start` returns to end an epoch early

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.base import Indices
 from coterie.tasks.environments.games import (
@@ -55,7 +56,6 @@ from coterie.tasks.reinforcement.segments import (
     discounted_sums,
     minibatches,
 )
-from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 
 NUM_EXAMPLE_STEPS = 8  # steps of each game in the example batch

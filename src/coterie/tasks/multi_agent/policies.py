@@ -20,13 +20,13 @@ from torch import Tensor, nn
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
+from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.environments import Spaces, games
 from coterie.tasks.environments.games import Players, kind_of
 from coterie.tasks.environments.layouts import MIN_IMAGE_SIDE
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.masks import FORBIDDEN_LOGIT
 from coterie.tasks.reinforcement.networks import ModelSource, head, make_body
-from coterie.tasks.samples import device_of, eval_mode
 
 Team = list[int]  # row indices of players
 Sharing = str | Sequence[str]

@@ -19,11 +19,12 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from coterie.machine.torch_modules import device_of
+from coterie.tasks.datasets.samples import built
 from coterie.tasks.environments import Spaces
 from coterie.tasks.reinforcement.cells import Cell
 from coterie.tasks.reinforcement.masks import best_allowed, masked
 from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, head, make_body
-from coterie.tasks.samples import built, device_of
 
 POLICY_GAIN = 0.01  # makes the initial policy nearly uniform
 LOG_ROOT_TAU = 0.5 * math.log(2 * math.pi)

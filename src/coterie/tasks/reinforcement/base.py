@@ -22,6 +22,7 @@ from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.former_names import with_former_attributes
 from coterie.machine.torch_internals import foreach_mul_, foreach_norm
+from coterie.machine.torch_modules import device_of, eval_mode
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe
@@ -30,7 +31,6 @@ from coterie.tasks.hooks import TrainingHooks
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes, record_episode
 from coterie.tasks.reinforcement.masks import Act, call_policy
 from coterie.tasks.reinforcement.networks import suitable_threads
-from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 
 NUM_CONFIRMING = 50  # minimum number of episodes that confirm a target return

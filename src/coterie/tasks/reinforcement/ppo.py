@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from coterie.former_names import with_former_attributes
 from coterie.machine.torch_device import fork_random_state
+from coterie.tasks.datasets.samples import built
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import (
     ActorCritic,
@@ -31,7 +32,6 @@ from coterie.tasks.reinforcement.segments import (
     SegmentCollector,
     SequenceCollector,
 )
-from coterie.tasks.samples import built
 from coterie.types import Batch
 
 

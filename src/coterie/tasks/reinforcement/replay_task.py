@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.former_names import with_former_attributes
+from coterie.machine.torch_modules import device_of
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
 CORRECTION = 0.5  # β, the exponent of the importance-sampling weights

@@ -16,12 +16,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from coterie.machine.torch_modules import device_of
 from coterie.tasks.environments import Outcome
 from coterie.tasks.reinforcement.actor_critic import ActorCritic, RecurrentActorCritic, Sequences
 from coterie.tasks.reinforcement.masks import as_tensor, join_masks
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
 NUM_EXAMPLES = 16  # steps in the example batch

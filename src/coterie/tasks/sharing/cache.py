@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from coterie.errors import CoterieError, UserCodeError
-from coterie.tasks.passes import get_rng_states, set_rng_states
+from coterie.tasks.datasets.passes import get_rng_states, set_rng_states
 from coterie.tasks.sharing.codec import decode, encode
 
 T = TypeVar("T")

@@ -12,11 +12,11 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from coterie.errors import JobError
-from coterie.tasks.columns import BatchedDataset, ColumnDataset
-from coterie.tasks.passes import Streamed, Transformed
+from coterie.tasks.datasets.columns import BatchedDataset, ColumnDataset
+from coterie.tasks.datasets.passes import Streamed, Transformed
+from coterie.tasks.multi_task.tables import Table
 from coterie.tasks.sharing.cache import RemoteStore, SampleCache
 from coterie.tasks.sharing.codec import decode, to_tensor
-from coterie.tasks.tables import Table
 
 RECEIVED = "This agent receives the dataset from another machine"
 

@@ -11,15 +11,15 @@ from typing import Any
 from torch.utils.data import Subset
 
 from coterie.errors import JobError, JoinError, quoted
+from coterie.tasks.datasets.passes import Transformed, get_rng_states, set_rng_states
+from coterie.tasks.datasets.samples import UnlabelledSamples
 from coterie.tasks.images import ImageSet
-from coterie.tasks.multitask import MultiTask
-from coterie.tasks.passes import Transformed, get_rng_states, set_rng_states
-from coterie.tasks.samples import UnlabelledSamples
+from coterie.tasks.multi_task.tables import TableColumn
+from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.datasets import RemoteSamples, remote_dataset
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
 from coterie.tasks.sharing.source import SampleSource
-from coterie.tasks.tables import TableColumn
 
 Located = tuple[RemoteSamples, list[int]]
 

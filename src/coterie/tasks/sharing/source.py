@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
 from coterie.errors import JobError, quoted
-from coterie.tasks.columns import Columnar, ColumnDataset
-from coterie.tasks.data_signature import describe_dataset
-from coterie.tasks.passes import (
+from coterie.tasks.datasets.columns import Columnar, ColumnDataset
+from coterie.tasks.datasets.data_signature import describe_dataset
+from coterie.tasks.datasets.passes import (
     Streamed,
     Transformed,
     as_map_style,
@@ -25,10 +25,10 @@ from coterie.tasks.passes import (
     seeded_rng,
     set_rng_states,
 )
-from coterie.tasks.samples import read_samples
+from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.multi_task.tables import Table
 from coterie.tasks.sharing.codec import decode, encode, raw_bytes
 from coterie.tasks.sharing.loading import SCRIPT_KEY, LoadedData, Read
-from coterie.tasks.tables import Table
 
 NUM_PROBED = 64  # samples that are compared if a dataset is not in memory
 CHECK_EVERY = 16  # One in this many samples is read twice.

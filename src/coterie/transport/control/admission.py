@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.errors import JoinError
-from coterie.runs.process_logs import COORDINATOR
+from coterie.runs.log.process_logs import COORDINATOR
 from coterie.transport.control.keys import JoinKey, write_secret
 from coterie.transport.control.messages import SERVER
 

@@ -23,7 +23,7 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
 from coterie.machine.addresses import borrowed_socket, doctor_advice
-from coterie.runs.liveness import clear_mark, mark_alive
+from coterie.runs.folder.liveness import clear_mark, mark_alive
 from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import (

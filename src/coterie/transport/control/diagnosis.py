@@ -19,7 +19,7 @@ from coterie.machine.addresses import (
     route_to,
 )
 from coterie.machine.interfaces import own_addresses
-from coterie.runs.event_text import printable
+from coterie.runs.log.event_text import printable
 from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
 from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import JoinKey

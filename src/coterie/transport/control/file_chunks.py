@@ -6,7 +6,7 @@ import io
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from coterie.runs.file_data import FileData, blocks_of
+from coterie.runs.checkpoints.file_data import FileData, blocks_of
 from coterie.transport.control.messages import CHUNK_BYTES, StateChunk
 
 

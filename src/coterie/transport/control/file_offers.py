@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from coterie.runs.pieces import PIECE_BYTES
-from coterie.runs.staged_files import TOKEN_PATTERN
+from coterie.runs.checkpoints.pieces import PIECE_BYTES
+from coterie.runs.checkpoints.staged_files import TOKEN_PATTERN
 from coterie.transport.control.message_base import Count, FilePath, PositiveCount, WireMessage
 
 MIN_OFFERED_BYTES = 1 << 20  # Smaller files are sent whole, which saves a round trip.

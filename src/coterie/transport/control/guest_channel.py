@@ -21,7 +21,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.machine.addresses import borrowed_socket
-from coterie.runs.liveness import mark_alive
+from coterie.runs.folder.liveness import mark_alive
 from coterie.transport.control import channel, tcp
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import encode_refusal

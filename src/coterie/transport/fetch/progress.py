@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from coterie.errors import JobError, format_size
-from coterie.runs.event_text import printable
+from coterie.runs.log.event_text import printable
 
 INTERVAL_S = 5.0
 RESERVED_BYTES = 64 << 20  # so that logs and checkpoints can still be written

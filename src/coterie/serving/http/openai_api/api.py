@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from coterie.serving.generation.request import Output
+from coterie.llm.generation.request import Output
 from coterie.serving.http.body import Body
 from coterie.serving.http.events import Emit
 from coterie.serving.http.openai_api.choices import make_choices
@@ -24,7 +24,7 @@ from coterie.serving.http.openai_api.parameters import (
     read_parameters,
 )
 from coterie.serving.http.response import CHAT_PATH, EMBEDDINGS_PATH, Refusal, Response
-from coterie.serving.model import ServedModel
+from coterie.serving.models.model import ServedModel
 
 if TYPE_CHECKING:
     from coterie.serving.async_engine import AsyncEngine

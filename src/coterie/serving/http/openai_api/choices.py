@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from coterie.data.chat_template import render_text
 from coterie.errors import JobError
-from coterie.serving.generation.request import ContextExceeded, InvalidRequest, Request
+from coterie.llm.chat_template import render_text
+from coterie.llm.generation.request import ContextExceeded, InvalidRequest, Request
+from coterie.llm.tool_calls import PROBE_TOOL, CallReader, find_call_format
 from coterie.serving.http.openai_api.completion import Choice
 from coterie.serving.http.openai_api.parameters import ChatParameters, CompletionParameters
-from coterie.serving.http.openai_api.tool_calls import PROBE_TOOL, CallReader, find_call_format
-from coterie.serving.model import MAX_BYTES_PER_TOKEN
+from coterie.serving.models.model import MAX_BYTES_PER_TOKEN
 
 if TYPE_CHECKING:
-    from coterie.serving.language_model import LanguageModel
+    from coterie.serving.models.language_model import LanguageModel
 
 MIN_REFUSED_BYTES = 1 << 16  # A shorter prompt is quick to tokenize.
 DEFAULT_COMPLETION_TOKENS = 16  # as in OpenAI's API

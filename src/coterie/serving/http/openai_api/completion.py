@@ -13,10 +13,10 @@ from typing import Any
 
 import orjson
 
-from coterie.serving.generation.request import Output, Request
+from coterie.llm.generation.request import Output, Request
+from coterie.llm.tool_calls import CallReader, ToolCall
 from coterie.serving.http.events import EVENT_STREAM, event
 from coterie.serving.http.openai_api.parameters import ChatParameters, GenerationParameters
-from coterie.serving.http.openai_api.tool_calls import CallReader, ToolCall
 from coterie.serving.http.response import Response, json_response
 
 MIN_LOGPROB = -9999.0  # JSON has no infinity, and OpenAI sends this instead.

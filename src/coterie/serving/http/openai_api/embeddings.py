@@ -12,7 +12,7 @@ import orjson
 
 from coterie.serving.http.openai_api.parameters import EmbeddingParameters, invalid, unsupported
 from coterie.serving.http.response import Response
-from coterie.serving.model import EMBEDDING, MAX_BYTES_PER_TOKEN, Arrays, ServedModel
+from coterie.serving.models.model import EMBEDDING, MAX_BYTES_PER_TOKEN, Arrays, ServedModel
 
 Predict = Callable[[ServedModel, Arrays], Awaitable[Arrays]]
 

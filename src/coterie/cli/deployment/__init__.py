@@ -1,0 +1,1 @@
+"""The commands for containers, Kubernetes and Slurm."""

@@ -1,0 +1,145 @@
+"""Support for unattended use: the `keys` and `health` commands, restarts and waiting."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coterie.cli.output import AsJson, WriteOutput, command_output, exit_with_summary
+from coterie.errors import EXIT_FAILED, JobError
+from coterie.runs.folder import liveness
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+RETRY_S = 1.0
+
+
+def keys(
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="The folder to write the keys to.")],
+    job: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="JOB.yaml",
+            help="A federated job. Each of its guests gets its own `NAME.guest.key` instead of "
+            "the shared `join.key`.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Create keys that stay valid across restarts.
+
+    This writes `coordinator.key`, `join.key`, and a `token` for `--token-file`. Existing files are
+    kept.
+
+        coterie keys keys
+        coterie up job.yaml --keys keys --listen 0.0.0.0:7000 --continue
+    """
+    with command_output(as_json) as write_output:
+        from coterie.config.job import load_job
+        from coterie.runs.log.event_text import join_some
+        from coterie.transport.control.key_files import write_key_files
+
+        federation = load_job(job).federation if job else None
+        written = write_key_files(folder, federation.names if federation else ())
+        text = f"Wrote {join_some(written, ', ')} to" if written else "All keys already exist in"
+        write_output({"folder": str(folder), "written": written}, [f"{text} {folder}"])
+
+
+def health(
+    max_silence_s: Annotated[
+        float,
+        typer.Option(
+            min=0.0, help="Report a failure after this many seconds without a sign of life."
+        ),
+    ] = 120.0,
+    as_json: AsJson = False,
+) -> None:
+    """Check that Coterie is responding inside a container.
+
+    Exits with 1 if the command that shares this `COTERIE_HEALTH_FILE` has stopped responding.
+    """
+    with command_output(as_json) as write_output:
+        silence_s = liveness.silence_s()
+        is_ok = silence_s is None or silence_s <= max_silence_s
+        found = (
+            "no command is running"
+            if silence_s is None
+            else f"last sign of life {silence_s:.0f} s ago"
+        )
+        text = f"{'healthy' if is_ok else 'unhealthy'}: {found}"
+        write_output({"ok": is_ok, "silence_s": silence_s}, [text])
+        raise typer.Exit(0 if is_ok else EXIT_FAILED)
+
+
+@dataclass(frozen=True)
+class RestartOptions:
+    """Options for a coordinator that a supervisor restarts with the same command."""
+
+    keys: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Use the keys that `coterie keys` wrote to this folder, instead of new keys at "
+            "each start.",
+        ),
+    ] = None
+    continues: Annotated[
+        bool,
+        typer.Option(
+            "--continue",
+            help="Make the command safe to restart. It starts the run `runs/NAME`, resumes it "
+            "if it exists, or exits with 0 if it has finished.",
+        ),
+    ] = False
+
+    def with_keys(self, job: Job) -> Job:
+        """Return the job with its key folder set from `--keys`."""
+        return (
+            job.model_copy(update={"keys_folder": str(self.keys.absolute())}) if self.keys else job
+        )
+
+    def resume_or_exit(
+        self, job: Job, runs: Path, given: Path | None, write_output: WriteOutput
+    ) -> Path | None:
+        """Return the path to resume from. With `--continue`, exit if the run has finished."""
+        from coterie.runs.folder.run_folder import finished_summary, prepare_folder
+
+        if not self.continues:
+            return given
+        if given is not None:
+            raise JobError(
+                "--continue cannot be combined with --resume or --resume-from. Use one of them."
+            )
+        folder = runs / job.name
+        if (summary := finished_summary(folder, job)) is not None:
+            write_output(
+                None,
+                [
+                    f"{folder} has already finished. Raise a limit in `until` to train further, or "
+                    "choose another name."
+                ],
+            )
+            exit_with_summary(summary, 0, write_output)
+        return prepare_folder(folder)
+
+
+def wait_until(is_there: Callable[[], bool], what: str) -> None:
+    """Wait without a time limit until `is_there()` is true, and print a notice once."""
+    liveness.clear_mark()  # A previous container may have left one.
+    if not is_there():
+        typer.echo(f"waiting for {what}", err=True)
+        while not is_there():
+            time.sleep(RETRY_S)
+
+
+def is_listening(endpoint: str) -> bool:
+    """Return whether the host name resolves and its port accepts connections."""
+    from coterie.machine.addresses import dial
+
+    return dial({endpoint: endpoint})[endpoint]

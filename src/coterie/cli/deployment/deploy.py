@@ -1,0 +1,161 @@
+"""The `deploy` commands, which write and check files for Kubernetes and Slurm."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from coterie.cli.deployment.deploy_options import (
+    DeployOptions,
+    KubernetesOptions,
+    OutFolder,
+    ScriptArguments,
+)
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import AsJson, command_output
+from coterie.errors import EXIT_FAILED
+
+CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
+
+app = typer.Typer(
+    no_args_is_help=True, help="Write and check deployment files for Kubernetes and Slurm."
+)
+
+
+@app.command()
+@expand_options(KubernetesOptions)
+def kubernetes(
+    source: Annotated[
+        str,
+        typer.Argument(metavar="JOB|RUN", help="A job file or script to train, or a run to serve."),
+    ],
+    out: OutFolder,
+    options: KubernetesOptions,
+    args: ScriptArguments = None,
+    as_json: AsJson = False,
+) -> None:
+    """Write Kubernetes manifests that train a job or serve a run.
+
+    coterie deploy kubernetes job.yaml --out k8s
+    kubectl apply -k k8s
+    """
+    with command_output(as_json) as write_output:
+        from coterie.cli.deployment.deploy_kubernetes import write_deployment
+        from coterie.deploy.kubernetes.generate import INSTRUCTIONS_FILE
+
+        files = write_deployment(source, args or (), options, out)
+        lines = [
+            f"Written to {out}: {', '.join(files)}",
+            *files[INSTRUCTIONS_FILE].splitlines()[1:],
+        ]
+        write_output({"folder": str(out), "files": list(files)}, lines)
+
+
+@app.command()
+def check(
+    ctx: typer.Context,
+    path: Annotated[
+        Path, typer.Argument(metavar="DIR", help="A folder of manifests, or a single file.")
+    ],
+    version: Annotated[
+        str,
+        typer.Option(
+            "--kubernetes",
+            metavar="1.34",
+            help="The Kubernetes version to check against. Defaults to the newest known version.",
+        ),
+    ] = "",
+    crds: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="PATH",
+            help="A file or folder with custom resource definitions. Can be repeated.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check the schemas, references and commands of Kubernetes manifests, without a cluster."""
+    with command_output(as_json) as write_output:
+        from coterie.config.installed import require_package
+
+        for package in CHECK_PACKAGES:
+            require_package(package, "coterie deploy check")
+        from coterie.cli.deployment.deploy_commands import this_program
+        from coterie.deploy.check.report import check_folder
+
+        report = check_folder(path, this_program(ctx.find_root().command), version, crds or ())
+        write_output(asdict(report), report.describe())
+        raise typer.Exit(EXIT_FAILED if report.problems else 0)
+
+
+@dataclass(frozen=True)
+class SlurmOptions(DeployOptions):
+    """The resources to request from Slurm."""
+
+    nodes: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="The number of nodes. Defaults to enough nodes for the job's agents."
+        ),
+    ] = None
+    gpus: Annotated[
+        int, typer.Option(min=0, help="The number of GPUs per node. Each GPU gets one agent.")
+    ] = 0
+    minutes: Annotated[
+        int,
+        typer.Option(
+            min=5,
+            help="Slurm's time limit in minutes. When it is reached, the run saves a checkpoint "
+            "and is requeued.",
+        ),
+    ] = 240
+    sbatch: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE",
+            help="Another option for sbatch, such as `partition=gpu`. Can be repeated.",
+        ),
+    ] = None
+
+
+@app.command()
+@expand_options(SlurmOptions)
+def slurm(
+    path: Annotated[Path, typer.Argument(metavar="JOB", help="A job file or a script.")],
+    options: SlurmOptions,
+    args: ScriptArguments = None,
+    out: OutFolder = Path("slurm"),
+    as_json: AsJson = False,
+) -> None:
+    """Write a Slurm batch script that trains a job on several nodes.
+
+    coterie deploy slurm job.yaml --nodes 2 --gpus 4
+    """
+    with command_output(as_json) as write_output:
+        from coterie.cli.protect_inputs import check_outputs
+        from coterie.deploy.output_folder import write_folder
+        from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
+
+        job = options.load_job(path, args or ())
+        needs = options.job_needs(job, on_gpu=options.gpus > 0)
+        allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
+        places = Places(sys.executable, out.resolve(), options.runs.resolve())
+        files = slurm_files(job, needs, allocation, places)
+        if options.force:  # Without it, only generated files are replaced.
+            check_outputs([out / name for name in files], [path])
+        write_folder(out, lambda keys: files, (), options.force)
+        run = places.runs / job.name
+        resumed = "already exists and will be resumed. For a new run, add --set name=NAME"
+        state = resumed if run.exists() else "is new"
+        lines = [
+            f"Resources of an agent: {needs.describe()}.",
+            f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
+            f"The run {run} {state}.",
+            f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",
+        ]
+        write_output({"folder": str(out), "files": list(files)}, lines)

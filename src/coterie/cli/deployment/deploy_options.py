@@ -1,0 +1,293 @@
+"""The options of the `deploy` commands."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, EVENTS_FILE, Overrides, RunsFolder, runs_in
+from coterie.errors import CoterieError, JobError, quoted
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+    from coterie.deploy.needs import Needs
+
+MIN_MEMORY_MIB = 256  # torch alone takes about as much
+OutFolder = Annotated[
+    Path, typer.Option("--out", metavar="DIR", help="The folder to write the files to.")
+]
+ScriptArguments = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[-- ARGS]", help="Arguments for the script. Put `--` before them."),
+]
+
+
+FROM = "image, volume:CLAIM/PATH, s3://BUCKET/PATH or gs://BUCKET/PATH."
+_NAME = (
+    r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?",
+    "a name of lowercase letters, digits, '-' and '.'",
+)
+FORMS = {  # The valid values of each option, as a pattern and in words.
+    "using": ("kuberay|kubeedge", "kuberay or kubeedge"),
+    "image": (r"[a-z0-9](?!.*//)[-\w./:@]*", "an image, such as registry.example/team/coterie:1"),
+    "namespace": (
+        r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?",
+        "a name of lowercase letters, digits and '-'",
+    ),
+    "guest_data": (
+        r"(/(?!\.\.)[^/]+){2,}",
+        "a path inside a folder on the nodes, such as /srv/rows.csv",
+    ),
+    **dict.fromkeys(("pull_secret", "store_secret", "storage_class"), _NAME),
+}
+
+
+@dataclass(frozen=True)
+class DeployOptions:
+    """The options that Kubernetes and Slurm have in common."""
+
+    overrides: Overrides = None
+    memory: Annotated[
+        str,
+        typer.Option(
+            metavar="4Gi", help="The memory of each agent or server. By default it is measured."
+        ),
+    ] = ""
+    cpus: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="The number of cores of each agent or server. By default it is measured."
+        ),
+    ] = None
+    force: Annotated[
+        bool, typer.Option("--force", help="Overwrite generated files that you have edited.")
+    ] = False
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER
+
+    def load_job(self, path: Path, args: Sequence[str]) -> Job:
+        """Load a job file, or build the job that runs a script."""
+        from coterie.cli.training.train import load_job_or_script
+
+        return load_job_or_script(path, args, self.overrides or ())
+
+    def job_needs(self, job: Job, on_gpu: bool) -> Needs:
+        """Estimate an agent's resources from the job's newest run, or by training a few steps."""
+
+        def measure() -> Needs:
+            if found := _needs_of_newest_run(job, self.runs):
+                return found
+            from coterie.launch.measure_needs import measure_training
+
+            return measure_training(job)
+
+        return self.needs(measure, on_gpu)
+
+    def needs(self, measure: Callable[[], Needs], on_gpu: bool) -> Needs:
+        """Return the resources that the options give, or measure them if `--memory` is missing."""
+        from coterie.deploy.needs import CUDA_BYTES, MIB, Needs, parse_quantity
+
+        if self.memory:
+            if (num_bytes := int(parse_quantity(self.memory))) < MIN_MEMORY_MIB * MIB:
+                raise JobError(
+                    f"--memory must be at least {MIN_MEMORY_MIB}Mi, but it is {self.memory}. "
+                    "Include the unit, as in 512Mi or 4Gi."
+                )
+            return Needs(num_bytes, self.cpus or 1, 0, "as given")
+        try:
+            found = measure()
+        except Exception as error:  # The user's data may exist only on the cluster.
+            raise JobError(
+                f"{quoted(error).rstrip('.')}. Pass --memory to skip the measurement."
+            ) from error
+        memory_bytes = found.memory_bytes + CUDA_BYTES * on_gpu
+        return replace(found, memory_bytes=memory_bytes, cores=self.cpus or found.cores)
+
+
+def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
+    """Return the resources of the newest run that trained the same task with the current code."""
+    from coterie.config.job import load_job
+    from coterie.config.user_code import read_sources
+    from coterie.deploy.needs import needs_of_run
+    from coterie.runs.log.event_log import StoredEvents
+
+    same = {"task", "script", "optimizer", "batch", "root"}
+    edited_s = max((Path(job.root, name).stat().st_mtime for name in read_sources(job)), default=0)
+    for folder in (each for each in runs_in(runs) if each.name.startswith(job.name)):
+        with suppress(CoterieError, OSError):  # Skip damaged runs.
+            path = folder / "job.yaml"
+            is_same = load_job(path).model_dump(include=same) == job.model_dump(include=same)
+            if is_same and path.stat().st_mtime >= edited_s:
+                return needs_of_run(StoredEvents(folder / EVENTS_FILE), folder.name)
+    return None
+
+
+@dataclass(frozen=True)
+class KubernetesOptions(DeployOptions):
+    """The options of `coterie deploy kubernetes`."""
+
+    using: Annotated[
+        str,
+        typer.Option(
+            metavar="kuberay|kubeedge",
+            help="Deploy on KubeRay or KubeEdge instead of plain Kubernetes.",
+        ),
+    ] = ""
+    name: Annotated[
+        str,
+        typer.Option(
+            help="The name of the Kubernetes objects. Defaults to the name of the job or run."
+        ),
+    ] = ""
+    namespace: Annotated[
+        str, typer.Option(help="An existing namespace. Defaults to kubectl's current namespace.")
+    ] = ""
+    image: Annotated[
+        str,
+        typer.Option(help="The container image. It must be Coterie's image, or be built on it."),
+    ] = ""
+    pull_secret: Annotated[
+        str, typer.Option(help="The Secret with the credentials for the image's registry.")
+    ] = ""
+    code: Annotated[
+        str,
+        typer.Option(metavar="FROM", help=f"Where pods get your code: files (a ConfigMap), {FROM}"),
+    ] = "files"
+    data: Annotated[
+        str,
+        typer.Option(
+            metavar="FROM", help=f"Where pods get the contents of /data: node:/PATH, {FROM}"
+        ),
+    ] = "image"
+    store_secret: Annotated[
+        str, typer.Option(help="The Secret with the environment variables for an object store.")
+    ] = ""
+    gpu: Annotated[
+        bool, typer.Option("--gpu", help="Request one GPU for each agent or server.")
+    ] = False
+
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Training: the number of agents to start with. Defaults to the job's number, "
+            "or 2.",
+        ),
+    ] = None
+    storage_class: Annotated[
+        str,
+        typer.Option(help="Training: the storage class of the volume that holds the run folder."),
+    ] = ""
+    shared_volume: Annotated[
+        bool,
+        typer.Option(
+            "--shared-volume",
+            help="Training: declare that several nodes can mount that volume at the same time.",
+        ),
+    ] = False
+    dashboard: Annotated[
+        bool, typer.Option("--dashboard", help="Training: also deploy a dashboard.")
+    ] = False
+    keep_cluster: Annotated[
+        bool,
+        typer.Option(
+            "--keep-cluster",
+            help="Training on KubeRay: use a RayCluster that remains after the run has ended.",
+        ),
+    ] = False
+    address: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT", help="Federations: the address at which guests reach the cluster."
+        ),
+    ] = ""
+    guest_data: Annotated[
+        str,
+        typer.Option(
+            metavar="PATH",
+            help="KubeEdge: the guest's data file on each edge node, whose folder is mounted. "
+            "Defaults to /var/lib/coterie/data/data.yaml.",
+        ),
+    ] = ""
+
+    serve: Annotated[
+        bool, typer.Option("--serve", help="Serve the model that this job trains in the cluster.")
+    ] = False
+    weights: Annotated[
+        str,
+        typer.Option(
+            metavar="FROM",
+            help=f"Serving: where pods get the run folder. Defaults to image. Choose {FROM}",
+        ),
+    ] = ""
+    step: Annotated[
+        str,
+        typer.Option(
+            metavar="best|latest|N",
+            help="Serving: use the best weights, the latest weights, or those of step N.",
+        ),
+    ] = "best"
+    model: Annotated[
+        str,
+        typer.Option(
+            metavar="MODULE:CALLABLE",
+            help="Serving: the function or class that builds the model, for runs of a script.",
+        ),
+    ] = ""
+    use: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="Serving: how raw input is read, like `task.use` in a job. Can be repeated.",
+        ),
+    ] = None
+    replicas: Annotated[
+        int | None,
+        typer.Option(min=1, help="Serving: the minimum number of replicas. Defaults to 2."),
+    ] = None
+    max_replicas: Annotated[
+        int | None,
+        typer.Option(min=1, help="Serving: the maximum number of replicas. Defaults to 10."),
+    ] = None
+    scale_on_requests: Annotated[
+        bool,
+        typer.Option(
+            "--scale-on-requests",
+            help="Serving: autoscale on the number of waiting samples as well as on CPU use.",
+        ),
+    ] = False
+
+    def check(self, is_job: bool, has_guests: bool) -> None:
+        """Raise JobError for a malformed value, or an option that would have no effect."""
+        for name, (pattern, words) in FORMS.items():
+            if (value := getattr(self, name)) and not re.fullmatch(pattern, value, re.ASCII):
+                raise JobError(f"{_flag(name)} must be {words}, but it is {value!r}.")
+        trains, at_edge = is_job and not self.serve, self.using == "kubeedge"
+        has_store = any("://" in each for each in (self.code, self.data, self.weights))
+        for names, applies, case in (
+            ("serve overrides shared_volume", is_job, "a job"),
+            ("storage_class dashboard", trains, "training"),
+            ("agents", trains and not has_guests, "training by agents"),
+            ("keep_cluster", trains and self.using == "kuberay", "training on KubeRay"),
+            ("address", trains and has_guests, "a federation"),
+            ("guest_data", trains and at_edge, "training on KubeEdge"),
+            ("weights step model use", not trains, "serving"),
+            ("replicas max_replicas scale_on_requests", not (trains or at_edge), "scaled serving"),
+            ("store_secret", has_store, "an object store"),
+        ):
+            for name in names.split():
+                if (
+                    not applies
+                    and (value := getattr(self, name))
+                    and value != getattr(type(self), name)
+                ):
+                    raise JobError(f"{_flag(name)} applies only to {case}. Remove it.")
+
+
+def _flag(name: str) -> str:
+    return "--set" if name == "overrides" else f"--{name.replace('_', '-')}"

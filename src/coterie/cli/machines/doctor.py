@@ -1,0 +1,68 @@
+"""The `doctor` command, which checks this machine, its device or its connection to a run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from coterie.cli.machines.join import KeyOption, _read_key
+from coterie.cli.output import AsJson, command_output
+from coterie.errors import EXIT_FAILED, JobError
+
+
+def doctor(
+    address: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[HOST:PORT]", help="Check the connection to this run, without joining it."
+        ),
+    ] = None,
+    key: KeyOption = None,
+    self_test: Annotated[
+        bool,
+        typer.Option(
+            "--self-test",
+            help="Train small models on this machine's GPU, and compare with the CPU.",
+        ),
+    ] = False,
+    listen: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Check whether a run could listen on this address."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check this machine or its connection to a run, and suggest fixes.
+
+    Exits with 1 if it finds a problem that would make runs fail.
+
+        coterie doctor 192.0.2.7:7000 --key join.key
+        coterie doctor --self-test
+    """
+    with command_output(as_json) as write_output:
+        if (address is not None) + self_test + (listen is not None) > 1:
+            raise JobError("An address, --self-test and --listen are separate checks. Choose one.")
+        if key and address is None:
+            raise JobError("--key needs an address. Add the HOST:PORT that the run printed.")
+        report = _check_machine(listen, self_test) if address is None else _check_run(address, key)
+        write_output(report.as_dict(), report.lines())
+        raise typer.Exit(0 if report.is_healthy else EXIT_FAILED)
+
+
+def _check_machine(listen: str | None, self_test: bool) -> Any:
+    if self_test:
+        from coterie.launch.self_test import run_self_test
+
+        return run_self_test()
+    from coterie.machine.doctor import examine
+
+    return examine("127.0.0.1:0" if listen is None else listen)
+
+
+def _check_run(address: str, key_option: str | None) -> Any:
+    from coterie.transport.control.diagnosis import diagnose_connection
+    from coterie.transport.control.keys import JoinKey
+
+    key = _read_key(key_option) if key_option else None
+    return diagnose_connection(address, JoinKey.read(key) if isinstance(key, Path) else key)

@@ -1,0 +1,131 @@
+"""Starts the invitations of a command with `--invite`, and shows their codes."""
+
+from __future__ import annotations
+
+import math
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from coterie.cli.inspection.dashboard import SCREEN_HEADER
+from coterie.cli.output import WriteOutput
+from coterie.config.job import Job
+from coterie.errors import JoinError
+from coterie.machine.interfaces import reachable_endpoint
+from coterie.runs.log.event_text import EventCallback
+from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+from coterie.transport.control.key_files import guest_key_file
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.pairing.inviter import InvitationState, Inviter
+from coterie.transport.pairing.server import PairingServer
+
+INVITED_FILE = "invited"  # the public keys of the guests who have received their keys
+
+
+@dataclass(frozen=True)
+class CodePrinter:
+    """Prints each new code as the command to run on the other machine."""
+
+    write_output: WriteOutput
+    endpoint: str
+    ships_code: bool
+    key_instructions: Callable[[], list[str]]  # how to join once codes are no longer accepted
+    set_header: Callable[[str], object] = lambda text: None
+
+    def tell(self, text: str) -> None:
+        self.write_output(None, [text])
+
+    def show(self, state: InvitationState, is_advertised: bool) -> None:
+        if state.code is None:
+            locked = "Too many attempts have failed, so this run no longer accepts codes."
+            self.set_header(locked if state.is_locked else "")
+            if state.is_locked:
+                self.write_output(None, [locked, *self.key_instructions()])
+            return
+        at = f" --at {shlex.quote(self.endpoint)}"
+        command = f"coterie join {state.code}" + ("" if is_advertised else at)
+        command += " --data my_data.yaml" if state.guest else " --accept-code" * self.ships_code
+        who = f"the guest {state.guest}" if state.guest else "a machine"
+        limits = f"The code works once, within {math.ceil(round(state.remaining_s) / 60)} min."
+        advice = f" If the run is not found, add{at}" if is_advertised else ""
+        lines = [f"To add {who}, run this there:", f"  {command}", limits + advice]
+        self.write_output(None, ["\n".join(lines)])  # The screen prints from another thread.
+        self.set_header(f"To add {who}: {command}")
+
+
+@contextmanager
+def inviting(
+    job: Job,
+    on_screen: EventCallback,
+    write_output: WriteOutput,
+    key_instructions: Callable[[dict[str, Any], Job], list[str]],
+) -> Iterator[EventCallback]:
+    """Yield a callback that shows a run's events, and that invites once the run listens."""
+    inviter: Inviter | None = None
+
+    def set_header(text: str) -> None:
+        on_screen({"kind": SCREEN_HEADER, "text": text})
+
+    def show(event: dict[str, Any]) -> None:
+        nonlocal inviter
+        on_screen(event)
+        if event["kind"] == "run" and inviter is None:
+            at = reachable_endpoint(event["endpoint"])
+            printer = CodePrinter(
+                write_output, at, job.agents.ship, lambda: key_instructions(event, job), set_header
+            )
+            with suppress(JoinError):  # The run has already ended, and has removed its keys.
+                inviter = _make_inviter(job, Path(event["folder"]), printer.tell)
+                write_output(None, _describe_sharing(job))
+                server.start(inviter, at, printer.show)
+        elif event["kind"] == "agent" and inviter is not None:
+            inviter.skip_guest(event["member"])
+
+    with closing(PairingServer()) as server:
+        yield show
+
+
+def _describe_sharing(job: Job) -> list[str]:
+    if job.federation is not None:
+        from coterie.config.user_code import read_sources
+        from coterie.federation.terms import Terms
+
+        files = ", ".join(read_sources(Terms.of(job).job_at(job.root)))
+        return [f"Each guest needs its own code, and a copy of {files}."] if files else []
+    if job.share_data:
+        return ["Machines that lack the data will receive samples. --no-share-data prevents that."]
+    return ["Each machine needs its own copy of the data, because `share_data` is off."]
+
+
+def _make_inviter(job: Job, run_folder: Path, tell: Callable[[str], object]) -> Inviter:
+    if job.federation is not None:
+        return _guest_inviter(job, run_folder, tell)
+    if (minutes := job.agents.key_minutes) is None:
+        return Inviter(JoinKey.read(run_folder / RUN_KEY_FILE), tell)
+    until_s = time.monotonic() + 60 * minutes
+    return Inviter(JoinKey.read(run_folder / GUEST_KEY_FILE), tell, until_s=until_s)
+
+
+def _guest_inviter(job: Job, run_folder: Path, tell: Callable[[str], object]) -> Inviter:
+    """Invite each guest once, even across a resume, because a key is a guest's identity."""
+    assert job.federation is not None
+    folder, path = job.given_keys or run_folder, run_folder / INVITED_FILE
+    keys = {name: JoinKey.read(folder / guest_key_file(name)) for name in job.federation.names}
+    invited = set(path.read_bytes().split() if path.exists() else ())
+    waiting = {name: key for name, key in keys.items() if key.agent_public not in invited}
+
+    def tell_if_complete() -> None:
+        if not waiting:
+            tell(f"Every guest has a key. To replace a lost key, copy its file from {folder}.")
+
+    def record(name: str) -> None:
+        with suppress(OSError), path.open("ab") as file:  # A full disk must not stop the run.
+            file.write(keys[name].agent_public + b"\n")
+        tell_if_complete()
+
+    tell_if_complete()
+    return Inviter(None, tell, waiting, record)

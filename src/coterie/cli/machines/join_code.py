@@ -1,0 +1,89 @@
+"""The parts of `coterie join` that use an invitation code or a stored pairing."""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+from pathlib import Path
+
+from coterie.cli.deployment.containers import is_listening, wait_until
+from coterie.cli.machines.pairings import describe_pairing
+from coterie.errors import JoinError
+from coterie.launch.stay import StayingMachine
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.transport.pairing.codes import Code
+from coterie.transport.pairing.exchange import Grant, Identity, Request
+from coterie.transport.pairing.redeem import SEARCH_S, discover_and_redeem, redeem
+from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
+
+
+def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
+    """Redeem a code, or return what this machine has already received for it."""
+    code, store = Code.parse(text), PairingStore()
+    if known := store.redeemed(code):
+        endpoint = at or known.endpoint
+        # A guest reports an unreachable federation itself, and an edge guest works without it.
+        if not (known.is_guest or waits or is_listening(endpoint)):
+            raise JoinError(
+                f"This code belongs to a run at {endpoint} that has ended or is unreachable. A new "
+                "or resumed run prints a new code."
+            )
+        print("Using the key that this machine received for this code. A new run has a new code.")
+        return known.model_copy(update={"endpoint": endpoint})
+    endpoint, grant = _redeem(code, at, Request(machine=Identity(name=name)), waits)
+    redeemed = RedeemedCode(endpoint=endpoint, key=grant.key, is_guest=grant.is_guest)
+    try:
+        store.remember(code, redeemed)
+        print("The code was accepted. This machine can use it again to return to this run.")
+    except JoinError as error:
+        print(f"{WARNING_PREFIX}Joining again will need a new code. {error}", file=sys.stderr)
+    return redeemed
+
+
+def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> None:
+    """Pair this machine with a run's owner. Repeating the code replaces the stored options."""
+    code, store = Code.parse(text), PairingStore()
+    settings = {"role": "owner", "endpoint": at, "folder": str(Path.cwd()), "arguments": arguments}
+    known = store.redeemed(code)
+    if known and (stored := store.find("owner", known.pairing_id)):
+        store.add(stored.model_copy(update=settings))
+        return
+    endpoint, grant = _redeem(code, at, Request(machine=store.identity(name), stays=True), waits)
+    if grant.pairing is None:
+        raise JoinError("The run has not paired with this machine. Remove --stay.")
+    store.add(StoredPairing.model_validate(grant.pairing.model_dump() | settings))
+    store.remember(
+        code, RedeemedCode(endpoint=endpoint, key=grant.key, pairing_id=grant.pairing.id)
+    )
+    print(f"Paired with {grant.pairing.peer.name}. After a reboot, run: coterie join --stay")
+
+
+def _redeem(code: Code, at: str, request: Request, waits: bool) -> tuple[str, Grant]:
+    if not at:
+        return discover_and_redeem(code, request, math.inf if waits else SEARCH_S)
+    if waits:
+        wait_until(lambda: is_listening(at), f"a run at {at}")
+    return redeem(code, [at], request)
+
+
+def stay(name: str) -> None:
+    """Take part in the runs of all paired owners until this process is stopped."""
+    from filelock import FileLock, Timeout
+
+    store = PairingStore()
+    if not (owners := store.pairings("owner")):
+        raise JoinError(
+            "This machine is not paired with an owner. Start a run with --invite, and pass its "
+            "code: coterie join CODE --stay"
+        )
+    print(*map(describe_pairing, owners), sep="\n")
+    machine = StayingMachine(store, Request(machine=store.identity(name)), print)
+    try:
+        with FileLock(store.folder / "stay.lock", timeout=0, mode=0o600):
+            signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
+            print("Waiting for runs that are started with --invite. Press Ctrl-C to stop.")
+            machine.run()
+            print("All pairings have been revoked.")
+    except Timeout:
+        print("Another process on this machine already joins these runs.")

@@ -1,0 +1,166 @@
+"""The `chat` command, which talks to a language model in the terminal."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coterie.cli.models.model_options import Source
+from coterie.cli.models.serve_options import SplitOptions
+from coterie.cli.models.serve_split import open_on_agents
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.errors import JobError
+from coterie.monitor.error_lines import print_error
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import describe_version, printable
+
+if TYPE_CHECKING:
+    from coterie.cli.output import WriteOutput
+    from coterie.serving.models.conversation import Conversation
+
+CLEAR, EXIT = "/clear", "/exit"
+MAX_TOKENS = 1024
+PREDICTION_KEYS = frozenset({"chat_template", "columns"})
+
+
+@dataclass(frozen=True)
+class ChatOptions(SplitOptions):
+    """The options of `coterie chat`."""
+
+    system: Annotated[
+        str, typer.Option(metavar="TEXT", help="The system message that starts the conversation.")
+    ] = ""
+    temperature: Annotated[
+        float,
+        typer.Option(min=0.0, help="The sampling temperature. 0 chooses the most likely tokens."),
+    ] = 0.0
+    max_tokens: Annotated[
+        int | None,
+        typer.Option(min=1, help=f"The maximum length of a response. Defaults to {MAX_TOKENS}."),
+    ] = None
+    seed: Annotated[
+        int | None, typer.Option(min=0, help="The random seed, which makes sampling repeatable.")
+    ] = None
+
+
+@expand_options(ChatOptions)
+def chat(
+    source: Source,
+    message: Annotated[
+        str | None, typer.Argument(metavar="[MESSAGE]", help="Respond to this message and exit.")
+    ] = None,
+    options: ChatOptions = ChatOptions(),
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Chat with a language model.
+
+    RUN can also be a model folder, an adapter folder or a name on the Hugging Face Hub. Each line
+    of standard input is one message. Ctrl-C stops a response, `/clear` starts a new conversation,
+    and `/exit` or Ctrl-D ends the chat.
+
+        coterie chat support
+        coterie chat support "How do I reset my password?"
+    """
+    with command_output(as_json) as write_output, _open(source, options, runs) as conversation:
+        model = conversation.model
+        if not model.tokenizer.chat_template:
+            _warn(f"{model.name} has no chat template, so it may not have learned to chat.")
+        is_interactive = message is None and sys.stdin.isatty()
+        if is_interactive:
+            print(
+                f"Chatting with {printable(model.name)} ({describe_version(model.version)}). Type "
+                f"{CLEAR} to start over, or {EXIT} to leave.",
+                file=sys.stderr,
+            )
+        for text in _messages(conversation, is_interactive) if message is None else [message]:
+            try:
+                _respond(conversation, text, options, write_output if as_json else None)
+            except (JobError, KeyboardInterrupt) as error:
+                if not is_interactive:
+                    raise
+                if isinstance(error, JobError):
+                    print_error(str(error))
+
+
+@contextmanager
+def _open(source: str, options: ChatOptions, runs: Path) -> Iterator[Conversation]:
+    """Load the model in this process or on agents, and start a conversation."""
+    options.check()
+    if ignored := options.use_keys.keys() & PREDICTION_KEYS:
+        raise JobError(
+            f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
+        )
+    from coterie.serving.models.conversation import Conversation
+
+    if options.has_agents or options.num_stages != 1:
+        with open_on_agents(source, options, runs) as model:
+            yield Conversation.start(model, options.system)
+    else:
+        yield Conversation.start(options.open_model(source, runs), options.system)
+
+
+def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:
+    """Yield the messages on standard input, and carry out the commands among them."""
+    if is_interactive:
+        with suppress(ImportError):  # Importing it gives `input` line editing and a history.
+            import readline  # noqa: F401
+    while True:
+        try:
+            line = input("\n> " if is_interactive else "").removeprefix("\ufeff").strip()
+        except (EOFError, KeyboardInterrupt):
+            return
+        except UnicodeDecodeError as error:
+            raise JobError(f"The input is not valid {error.encoding}. Convert it.") from None
+        if line == EXIT:
+            return
+        if line == CLEAR:
+            conversation.clear()
+        elif line:
+            yield line
+
+
+def _respond(
+    conversation: Conversation, text: str, options: ChatOptions, write_json: WriteOutput | None
+) -> None:
+    """Print the response as it is generated, or as one line of JSON."""
+    model, seed = conversation.model, {} if options.seed is None else {"seed": options.seed}
+    sampling = model.sampling(temperature=options.temperature, **seed)
+    max_tokens = options.max_tokens or model.max_tokens or MAX_TOKENS
+    request, num_forgotten = conversation.ask(text, sampling, max_tokens)
+    if num_forgotten:
+        _warn(f"The context is full, so the model forgets the {num_forgotten} oldest messages.")
+    pieces: list[str] = []
+    reason = None
+    try:
+        for output in model.engine.stream(request):
+            pieces.append(output.text if any(pieces) else output.text.lstrip())
+            reason = output.finish_reason
+            if write_json is None:
+                print(_for_terminal(pieces[-1]), end="", flush=True)
+    finally:
+        conversation.add_response("".join(pieces))
+        if write_json is None:
+            print(flush=True)
+    if write_json is not None:
+        write_json({"response": "".join(pieces), "finish_reason": reason}, ())
+    elif reason == "length":
+        remedy = "Raise --max-tokens" if len(pieces) == max_tokens else "The context is full"
+        _warn(f"The response was cut off after {len(pieces)} tokens. {remedy}.")
+
+
+def _for_terminal(text: str) -> str:
+    """Replace the control characters with which a response could manipulate the terminal."""
+    # Unlike `printable`, this keeps the joiners that emoji and several scripts need.
+    return "".join(c if c in "\n\t\u200c\u200d" else printable(c) for c in text)
+
+
+def _warn(text: str) -> None:
+    print(f"{WARNING_PREFIX}{printable(text)}", file=sys.stderr)

@@ -1,0 +1,221 @@
+"""The `predict` and `export` commands, which load a trained model and write its results."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from coterie.cli.models.model_options import ModelOptions, Source, warn_if_newer_run
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.cli.protect_inputs import check_outputs, recording_reads
+from coterie.errors import JobError
+
+if TYPE_CHECKING:
+    from coterie.serving.loading.open import OpenedModel
+    from coterie.serving.outputs.class_predictions import Prediction
+
+
+InputFiles = Annotated[
+    list[Path] | None,
+    typer.Argument(
+        metavar="FILE",
+        help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
+        "or a folder of images. Defaults to ten samples of the run's test set.",
+    ),
+]
+
+
+IdColumn = Annotated[
+    str,
+    typer.Option(
+        "--id",
+        metavar="COLUMN",
+        help="A column of the input to copy into the predictions, so that they can be joined.",
+    ),
+]
+
+
+@expand_options(ModelOptions)
+def predict(
+    source: Source,
+    files: InputFiles = None,
+    options: ModelOptions = ModelOptions(),
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Write the predictions to a .csv, .json or .jsonl file instead of printing them.",
+        ),
+    ] = None,
+    id_column: IdColumn = "",
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Run a trained model on files and print its predictions.
+
+    The predictions are printed as CSV. With `--json`, they include all output values.
+
+        coterie predict digits new.csv --out predictions.csv
+        coterie predict people new.csv --id customer
+    """
+    with command_output(as_json) as write_output:
+        from coterie.serving.outputs.predictions import (
+            as_csv,
+            as_json_values,
+            check_suffix,
+            write_predictions,
+        )
+
+        if out is not None:
+            check_suffix(out)
+        if id_column and not files:
+            raise JobError("--id names a column of an input file, but none is given. Add the file.")
+        is_table = not as_json if out is None else out.suffix.lower() == ".csv"
+        model, answers = _predict(source, files or [], options, out, runs, is_table, id_column)
+        if out is not None:
+            num_answers = write_predictions(answers, out)
+            write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
+        elif as_json:
+            found = as_json_values(answers)
+            write_output({"model": model.name, "version": model.version, "answers": found}, ())
+        else:
+            write_output(None, [*as_csv(answers)])
+
+
+def _predict(
+    source: str,
+    files: list[Path],
+    options: ModelOptions,
+    out: Path | None,
+    runs: Path,
+    is_table: bool,
+    id_column: str,
+) -> tuple[OpenedModel, list[Prediction]]:
+    """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
+    from coterie.data.images import list_images
+    from coterie.serving.inputs.input_forms import read_files
+    from coterie.serving.loading.source import Source as ModelSource
+    from coterie.serving.outputs.predictions import (
+        predict_files,
+        predict_test_samples,
+        predict_with_ids,
+    )
+
+    outputs = [out] if out is not None else []
+    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [p])]
+    check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
+    with recording_reads() as read:
+        model = options.open_model(source, runs)
+        if is_table:  # A table has no fixed columns for the embeddings of tokens.
+            model = getattr(model, "pooled", None) or model
+        if id_column:
+            answers = predict_with_ids(model, files, id_column)
+        elif files:
+            answers = predict_files(model, *read_files(files, model), files[0])
+        else:
+            answers = list(predict_test_samples(model, source, runs))
+    check_outputs(outputs, read)
+    return model, answers
+
+
+OutPath = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="PATH",
+        help="The file or folder to write. By default it is named after the run.",
+    ),
+]
+
+
+Merge = Annotated[
+    bool,
+    typer.Option(
+        "--merge",
+        help="Merge a LoRA adapter into its base model, and write a whole Hugging Face model.",
+    ),
+]
+
+
+class ExportFormat(StrEnum):
+    SAFETENSORS = "safetensors"
+    TORCH_EXPORT = "torch-export"
+    ONNX = "onnx"
+    HUGGINGFACE = "huggingface"
+
+
+@expand_options(ModelOptions)
+def export(
+    source: Source,
+    to: Annotated[ExportFormat, typer.Option(help="The format to export to.")],
+    options: ModelOptions = ModelOptions(),
+    out: OutPath = None,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    merge: Merge = False,
+) -> None:
+    """Export a model to safetensors, torch.export, ONNX or Hugging Face.
+
+    The result can be loaded without Coterie. An exported file is checked against the outputs of the
+    original model.
+
+        coterie export digits --to onnx
+    """
+    with command_output(as_json) as write_output:
+        if to is ExportFormat.HUGGINGFACE:
+            write_output(*_export_folder(source, options, out, runs, merge))
+            return
+        if merge:
+            raise JobError("--merge writes a Hugging Face folder. Use it with --to huggingface.")
+        from coterie.serving.exports.export import SUFFIXES, export_model
+        from coterie.serving.loading.source import Source as ModelSource
+
+        with recording_reads() as read:
+            model = options.open_model(source, runs)
+        path = out or Path(f"{model.name}{SUFFIXES[to]}")
+        inputs = [ModelSource.find(source, runs).path, *read]
+        check_outputs([path, path.with_suffix(".json")], inputs)
+        found = export_model(model, to, path)
+        write_output(
+            {
+                "path": str(found.path),
+                "description": str(found.description),
+                "largest_difference": found.largest_difference,
+                "notes": list(found.notes),
+            },
+            [
+                f"Wrote {found.path}. Its inputs are described in {found.description}.",
+                f"Its outputs differ from the model's by at most {found.largest_difference:.2g}.",
+                *found.notes,
+            ],
+        )
+
+
+def _export_folder(
+    source: str, options: ModelOptions, out: Path | None, runs: Path, merge: bool
+) -> tuple[dict[str, Any], list[str]]:
+    """Write a folder for `from_pretrained`, and return the report as JSON data and as lines."""
+    from coterie.serving.exports.export_folder import export_folder
+    from coterie.serving.exports.export_split import export_split, is_split_run
+    from coterie.serving.loading.language_run import locate_base
+    from coterie.serving.loading.load import load_trained
+    from coterie.serving.loading.source import Source as ModelSource
+
+    warn_if_newer_run(source, runs)
+    found = ModelSource.find(source, runs)
+    folder = out or Path(f"{found.name}-{'merged' if merge else 'huggingface'}")
+    replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
+    tokenizer = options.use_keys.get("tokenizer")
+    if is_split_run(found) and not options.model:
+        base = Path(locate_base(found)[0])
+        check_outputs(replaced, [found.path, *base.glob("*")])
+        opener = export_split(found, options.step, folder, tokenizer, merge=merge)
+    else:
+        with recording_reads() as read:
+            trained = load_trained(found, options.step, device="cpu", model=options.model or None)
+        check_outputs(replaced, [found.path, *read])
+        opener = export_folder(trained, folder, tokenizer, merge=merge)
+    return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. Load it with {opener}"]

@@ -1,0 +1,321 @@
+"""The `serve` command, and the hidden commands that start its replicas and stages."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coterie.cli.deployment.containers import wait_until
+from coterie.cli.inspection.dashboard import open_dashboard
+from coterie.cli.models.model_options import ModelOptions, Source
+from coterie.cli.models.serve_options import OWN_AGENTS, ServeOptions, ServeSession
+from coterie.cli.models.serve_split import needs_agents, serve_on_agents
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.errors import JobError
+from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.interfaces import reachable_endpoint
+from coterie.runs.folder.find_run import is_run
+
+if TYPE_CHECKING:
+    from coterie.serving.http.access import Access
+    from coterie.serving.http.app import ServingApp
+    from coterie.serving.loading import source as sources
+    from coterie.serving.models.model import ServedModel
+    from coterie.serving.replicas.invitation import Invitation
+    from coterie.serving.replicas.pool import ReplicaPool
+    from coterie.transport.control.keys import JoinKey
+
+PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
+
+
+REPLICA_OPTIONS = ("name", "step", "model", "device", "max_batch", "max_body_mb", "max_wait_s")
+
+
+@expand_options(ServeOptions)
+def serve(
+    source: Source,
+    options: ServeOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Serve a trained model over HTTP.
+
+    The server switches to newer weights as the run saves them. Stop it with Ctrl-C or SIGTERM. A
+    language model gets an OpenAI-compatible API and a chat page.
+
+        coterie serve digits
+        coterie serve digits --host 0.0.0.0 --token-file digits.token
+        coterie serve big --agents 3 --memory 2GB
+    """
+    with command_output(as_json) as write_output:
+        from coterie.config.installed import require_package
+
+        if options.invite and not options.listen:  # The HTTP API keeps its own --host.
+            options = replace(options, listen="*:0")
+        options.check()
+        for package in PACKAGES:
+            require_package(package, "coterie serve")
+        from coterie.serving.http.access import Access
+        from coterie.serving.http.endpoint import Endpoint
+        from coterie.serving.http.server import serving_health_checks
+        from coterie.serving.loading import source as sources
+        from coterie.serving.serving_log import ServingLog
+
+        access = Access.choose(options.host, options.token_file)
+        endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
+        with serving_health_checks(endpoint) if options.wait else nullcontext():
+            if options.wait:
+                wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
+            found = sources.Source.find(source, runs)
+            with (
+                open_dashboard(options.dashboard, write_output) as show_run,
+                ServingLog.open(runs, options.name or found.name) as log,
+            ):
+                if log.folder:
+                    show_run(log.folder)
+                session = ServeSession(source, runs, options, access, endpoint, log, write_output)
+                (_serve_inviting if options.invite else _serve)(session, found)
+
+
+def _has_weights(source: str, step: str, runs: Path) -> bool:
+    from coterie.serving.loading import source as sources
+
+    try:
+        found = sources.Source.find(source, runs)
+    except JobError:
+        if is_run(source, runs):  # Waiting would not fix this error.
+            raise
+        return False
+    return bool(found.newest_version(step))
+
+
+def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
+    from coterie.launch.open_job import can_ship
+    from coterie.transport.pairing.server import PairingServer
+
+    if source.job and can_ship(source.job.model_copy(update={"root": source.root})):
+        session = replace(session, options=replace(session.options, ship=True))
+    with closing(PairingServer()) as server:
+        _serve(replace(session, pairing_server=server), source)
+
+
+def _serve(session: ServeSession, source: sources.Source) -> None:
+    options = session.options
+    if options.engine == "ray":
+        from coterie.cli.models.serve_ray import serve_on_ray
+
+        serve_on_ray(session, source)
+    elif needs_agents(options, source):
+        serve_on_agents(session, source, invite(session, source, "stages"))
+    elif options.num_stages != 1:
+        serve_in_stages(session, source)
+    elif options.replicas > 1 or options.listen:
+        serve_with_replicas(session, source)
+    else:
+        _serve_alone(session)
+
+
+def _serve_alone(session: ServeSession) -> None:
+    """Serve requests in this process."""
+    from coterie.serving.http.descriptions import can_chat
+    from coterie.serving.http.server import Server
+
+    with (
+        _application(session.source, session.options, session.runs, session.access) as app,
+        session.log.reporting(app.figures),
+    ):
+        report = partial(session.report, app.model.name, app.model.version, can_chat(app.model))
+        Server(app, session.endpoint, report).run()
+
+
+@expand_options(ServeOptions)
+def replica(
+    source: Source,
+    replica_name: Annotated[str, typer.Argument()],
+    options: ServeOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+) -> None:
+    """Serve the requests that the parent server forwards."""
+    with command_output(as_json=False):
+        from coterie.serving.http.access import Access
+        from coterie.serving.replicas.replica import run_child_replica
+
+        with _application(source, options, runs, Access()) as app:
+            run_child_replica(app, replica_name)
+
+
+@contextmanager
+def _application(
+    source: str, options: ServeOptions, runs: Path, access: Access
+) -> Iterator[ServingApp]:
+    """Yield the serving application, which loads newer weights as soon as they appear."""
+    from coterie.serving.http.app import ServingApp
+    from coterie.serving.loading.open import newest_version
+    from coterie.serving.replacing import NewerModels
+
+    app = ServingApp(options.open_model(source, runs), options.limits, access)
+    newer: NewerModels[ServedModel] = NewerModels(
+        lambda: newest_version(source, options.step, runs=runs),
+        lambda: options.open_model(source, runs),
+    )
+    with newer.replacing(app.model, app.replace_model):
+        yield app
+
+
+def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
+    """Serve requests with several replica processes until this process is stopped."""
+    from coterie.serving.replicas.service import ReplicaService
+
+    options = session.options
+    if options.listen and options.use:
+        raise JobError(
+            f"--use {options.use[0]} cannot be combined with {options.joining_option}. Set it "
+            "under task.use in the run's job.yaml instead."
+        )
+    command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
+    command += _arguments(options, session.runs)
+    invitation = invite(session, source, "replicas")
+    service = ReplicaService(command, options.replicas, session.report, session.tell, invitation)
+    run_front(session, options.name or source.name, service.open)
+
+
+def run_front(
+    session: ServeSession,
+    name: str,
+    open_pool: Callable[[], AbstractAsyncContextManager[ReplicaPool]],
+) -> None:
+    """Forward requests to a pool of replicas, and raise the pool's error if it fails to start."""
+    from coterie.serving.http.body import BodyReader
+    from coterie.serving.http.server import Server
+    from coterie.serving.replicas.front import FrontApp
+
+    limits = session.options.limits
+    bodies = BodyReader(limits.max_body_bytes, limits.max_held_bytes)
+    front = FrontApp(name, open_pool, bodies, session.access)
+    # The caller reports a failed start, so uvicorn must not log it as well.
+    logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
+    try:
+        with session.log.reporting(front.figures, front.replica_figures):
+            Server(front, session.endpoint).run()
+    except SystemExit:
+        if front.failure is None:
+            raise
+        raise front.failure from None
+
+
+def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
+    """Yield the command-line options of a replica."""
+    for name in REPLICA_OPTIONS:
+        if (value := getattr(options, name)) != "":
+            yield f"--{name.replace('_', '-')}={value}"
+    yield from (f"--use={each}" for each in options.use or ())
+    yield f"--runs={runs}"
+
+
+def invite(session: ServeSession, source: sources.Source, role: str) -> Invitation | None:
+    """Return the invitation that lets other machines join, or None without `--listen`."""
+    from coterie.serving.replicas.invitation import Invitation
+
+    options = session.options
+    if not options.listen:
+        return None
+    if options.model:
+        raise JobError(
+            f"--model {options.model} cannot be combined with {options.joining_option}. Other "
+            "machines build the model that task.model names in the run's job.yaml."
+        )
+
+    def show(endpoint: str, key: JoinKey) -> None:
+        is_loopback = host_of(endpoint) in LOOPBACK_HOSTS
+        who = "Only processes on this machine" if is_loopback else "Other machines"
+        address = shlex.quote(reachable_endpoint(endpoint))
+        code_option = " --accept-code" if options.ship else ""
+        lines = [
+            f"{who} can join as {role} at any time with:",
+            f"  coterie join {address} --key {shlex.quote(key.text())}{code_option}",
+            "Keep the key secret. Anyone who has it can join.",
+        ]
+        _show_how_to_join(session, reachable_endpoint(endpoint), key, lines)
+
+    limits = asdict(options.limits)
+    return Invitation(options.listen, source, options.step, limits, options.ship, show)
+
+
+def _show_how_to_join(
+    session: ServeSession, endpoint: str, key: JoinKey, key_instructions: list[str]
+) -> None:
+    if session.pairing_server is None:
+        session.write_output(None, key_instructions)
+        return
+    from coterie.cli.machines.invite_codes import CodePrinter
+    from coterie.transport.pairing.inviter import Inviter
+
+    ships_code = session.options.ship
+    printer = CodePrinter(session.write_output, endpoint, ships_code, lambda: key_instructions)
+    session.pairing_server.start(Inviter(key, printer.tell), endpoint, printer.show)
+
+
+def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
+    """Serve requests with one process per pipeline stage until this process is stopped."""
+    from coterie.serving.replacing import NewerModels
+    from coterie.serving.stages.outline import MappedWeights, Outline
+    from coterie.serving.stages.service import StageService, StageSettings
+    from coterie.stages.open_pool import PoolSettings
+
+    options, invitation = session.options, invite(session, source, "stages")
+    named = replace(source, name=options.name or source.name)
+    outline = Outline.open(named, options.model, options.use_keys)
+    outline.check_stages(options.num_stages or 1)
+    settings = StageSettings(outline, options.num_stages, bool(invitation), options.limits)
+    command = [sys.executable, "-m", "coterie.cli", "stage", session.source]
+    command += [f"--runs={session.runs}", f"--model={options.model}", f"--device={options.device}"]
+    names = [f"{OWN_AGENTS}{index}" for index in range(options.num_local)]
+    pool = PoolSettings(names, command=command, offer={"model": named.name, "task": source.task})
+    pool = invitation.extend(pool) if invitation else pool
+    newer = NewerModels(
+        partial(source.newest_version, options.step),
+        partial(MappedWeights.open, source, options.step, outline.model.module),
+    )
+    service = StageService(pool, settings, newer, session.report, session.tell)
+    run_front(session, named.name, service.open)
+
+
+@expand_options(ModelOptions)
+def stage(
+    source: Source,
+    name: Annotated[str, typer.Argument()],
+    options: ModelOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+) -> None:
+    """Compute one pipeline stage for the parent server."""
+    with command_output(as_json=False):
+        import asyncio
+
+        from coterie.machine.torch_device import best_device
+        from coterie.serving.loading import source as sources
+        from coterie.serving.stages.outline import build_untrained
+        from coterie.serving.stages.stage import PredictionStage
+        from coterie.stages.measure import AgentService
+        from coterie.stages.processes import read_parent
+        from coterie.stages.worker import StageContext, StageWorker
+        from coterie.transport.data.calls import CallAnswerer
+
+        # `--model` names code, so it comes from the command line and never from a connection.
+        build = partial(build_untrained, sources.Source.find(source, runs), options.model)
+        worker = StageWorker(
+            {"agent": AgentService, "predict": partial(PredictionStage, build=build)},
+            StageContext(options.device or best_device()),
+        )
+        about = [str(os.getpid()).encode()]
+        asyncio.run(CallAnswerer(*read_parent(), name, about).run(worker.respond))

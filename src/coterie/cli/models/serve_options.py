@@ -1,0 +1,283 @@
+"""The options of `coterie serve`, and the state that the parts of a server share."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coterie.cli.inspection.dashboard import TlsCert, TlsKey, WithDashboard
+from coterie.cli.machines.machine_options import Invite
+from coterie.cli.models.model_options import ModelOptions
+from coterie.cli.output import Memory, WriteOutput
+from coterie.errors import JobError
+from coterie.machine.memory_limit import parse_size
+from coterie.runs.log import events
+from coterie.runs.log.event_text import describe_version
+
+if TYPE_CHECKING:
+    from coterie.model_split import SplitPlan
+    from coterie.serving.http.access import Access
+    from coterie.serving.http.app import Limits
+    from coterie.serving.http.endpoint import Endpoint
+    from coterie.serving.loading.open import OpenedModel
+    from coterie.serving.serving_log import ServingLog
+    from coterie.transport.pairing.server import PairingServer
+
+OWN_REPLICAS, OWN_AGENTS = "replica-", "stage-"  # The start of local processes is not printed.
+MAX_STAGES = 10  # The planner considers no more.
+
+
+@dataclass(frozen=True)
+class SplitOptions(ModelOptions):
+    """The options that spread a model over several processes."""
+
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Run a language model on N local agents, which split it if it fits on none.",
+        ),
+    ] = None
+    memory: Memory = None
+    stages: Annotated[
+        str,
+        typer.Option(
+            metavar="N|auto",
+            help="Split the model's layers over N processes or joined machines. `auto` chooses N "
+            "from measurements, and is the default with `--agents`.",
+        ),
+    ] = ""
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            metavar="32|16|8|4",
+            help="The precision in which agents store the weights of a language model.",
+        ),
+    ] = None
+
+    def check(self) -> None:
+        """Raise JobError for invalid options."""
+        if self.bits not in (None, 32, 16, 8, 4):
+            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
+        if self.num_local < (self.num_stages or 1) and not getattr(self, "listen", ""):
+            raise JobError(
+                f"--agents {self.agents} is too few, because each stage needs an agent. Set it to "
+                f"{self.num_stages or 1} or more."
+            )
+
+    @property
+    def has_agents(self) -> bool:
+        """Whether an option is set that only the agents of a language model support."""
+        return (self.agents, self.memory_bytes, self.bits) != (None, None, None)
+
+    @property
+    def memory_bytes(self) -> int | None:
+        """The memory limit of each local agent."""
+        return None if self.memory is None else parse_size(self.memory)
+
+    @property
+    def num_local(self) -> int:
+        """The number of processes on this machine that hold stages."""
+        return (self.num_stages or 1) if self.agents is None else self.agents
+
+    @property
+    def num_stages(self) -> int | None:
+        """The number of pipeline stages, or None to choose it from measured times."""
+        if not self.stages:
+            return 1
+        if self.stages == "auto":
+            return None
+        if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
+            raise JobError(
+                f"--stages must be auto or a number from 1 to {MAX_STAGES}, but it is "
+                f"{self.stages!r}."
+            )
+        return int(self.stages)
+
+
+@dataclass(frozen=True)
+class ServeOptions(SplitOptions):
+    """The options of `coterie serve`."""
+
+    port: Annotated[
+        int, typer.Option(min=0, max=65535, help="The port to listen on. 0 picks a free port.")
+    ] = 8080
+    host: Annotated[
+        str,
+        typer.Option(
+            help="The address to listen on. If other machines can reach it, clients need a token."
+        ),
+    ] = "127.0.0.1"
+    name: Annotated[
+        str, typer.Option(help="The model's name in URLs. Defaults to the name of the run.")
+    ] = ""
+    token_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A file with the token that clients must send. It is created if it does not "
+            "exist.",
+        ),
+    ] = None
+    tls_cert: TlsCert = None
+    tls_key: TlsKey = None
+    max_batch: Annotated[
+        int, typer.Option(min=1, help="The maximum number of samples in one forward pass.")
+    ] = 64
+    max_body_mb: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            help="The maximum size of a request in megabytes. Larger requests get status 413.",
+        ),
+    ] = 64
+    max_wait_s: Annotated[
+        float,
+        typer.Option(
+            min=0.0,
+            help="New requests get status 503 while more than this many seconds of work are "
+            "queued.",
+        ),
+    ] = 10.0
+
+    replicas: Annotated[
+        int,
+        typer.Option(
+            metavar="N", min=1, help="The number of processes that each hold a copy of the model."
+        ),
+    ] = 1
+    invite: Invite = False
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Let other machines join at this address and serve requests too.",
+        ),
+    ] = ""
+    ship: Annotated[
+        bool,
+        typer.Option(
+            "--ship", help="Send the job's code to machines that join with `--accept-code`."
+        ),
+    ] = False
+    engine: Annotated[
+        str,
+        typer.Option(
+            metavar="local|ray", help="Run the replicas as local processes or on Ray Serve."
+        ),
+    ] = "local"
+    ray_address: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address of the Ray cluster, or `local` to start one here. Defaults to the "
+            "cluster that this machine belongs to.",
+        ),
+    ] = ""
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the run has saved weights.")] = (
+        False
+    )
+    dashboard: WithDashboard = False
+
+    def check(self) -> None:
+        """Raise JobError for options that cannot be combined."""
+        super().check()
+        if self.has_agents and self.engine == "ray":
+            raise JobError("--engine ray does not support --agents, --memory or --bits. Remove it.")
+        if self.invite and self.engine == "ray":
+            raise JobError("--engine ray gets its machines from the cluster. Remove --invite.")
+        if self.agents is not None and self.replicas > 1:
+            raise JobError("With --agents, the server chooses its replicas. Remove --replicas.")
+        if self.engine not in ("local", "ray"):
+            raise JobError(f"--engine must be local or ray, but it is {self.engine!r}.")
+        if (self.num_stages != 1 or self.listen) and self.engine == "ray":
+            raise JobError(
+                "--engine ray does not support --stages or --listen, because each Ray node "
+                "holds the whole model."
+            )
+        if self.ray_address and self.engine != "ray":
+            raise JobError("--ray-address needs --engine ray.")
+
+    @property
+    def num_local(self) -> int:
+        if self.agents is not None:
+            return self.agents
+        return self.replicas * (1 if self.listen else super().num_local)
+
+    @property
+    def joining_option(self) -> str:
+        """The option that has let other machines join, for error messages."""
+        return "--invite" if self.invite else "--listen"
+
+    @property
+    def limits(self) -> Limits:
+        """The request limits of each serving process."""
+        from coterie.serving.http.app import Limits
+
+        return Limits(self.max_batch, self.max_wait_s, self.max_body_mb << 20)
+
+    def open_model(self, source: str, runs: Path) -> OpenedModel:
+        """Load the trained model under the name that it is served with."""
+        opened = super().open_model(source, runs)
+        return replace(opened, name=self.name) if self.name else opened
+
+
+@dataclass(frozen=True)
+class ServeSession:
+    """The state that the parts of a server share."""
+
+    source: str
+    runs: Path
+    options: ServeOptions
+    access: Access
+    endpoint: Endpoint
+    log: ServingLog
+    write_output: WriteOutput
+    pairing_server: PairingServer | None = None  # with --invite
+    _plan_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+
+    def report(self, name: str, version: str, can_chat: bool = False) -> None:
+        """Log and print the server's address and the token that clients need."""
+        url, token = self.endpoint.url, self.access.token
+        self.log.write(events.Run(name=name, model=name, version=version, url=url))
+        lines = [
+            f"Serving {name} ({describe_version(version)}) at {url} "
+            "(open it in a browser to try it)",
+            f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
+        ]
+        if can_chat:
+            lines[1] = f"OpenAI clients use the base URL {url}/v1 (press Ctrl-C to stop)"
+        if self.options.token_file:  # Keep a long-lived token out of collected logs.
+            lines.append(f"Clients need the token in {self.options.token_file}")
+        elif token:
+            lines.append(f"Clients need the token {token}")
+        self.write_output({"url": url, "model": name, "version": version, "token": token}, lines)
+
+    def tell_plan(self, plan: SplitPlan) -> None:
+        """Log and print how a language model has been split."""
+        from coterie.planner.split.reasons import describe_layout
+
+        split = {key: value for key, value in asdict(plan).items() if key != "reasons"}
+        number = next(self._plan_numbers)
+        self.log.write(
+            events.Decision(
+                number=number,
+                cause="start" if number == 1 else "the agents have changed",
+                chosen={"strategy": describe_layout(plan), "split": split},
+                reasons=list(plan.reasons),
+            )
+        )
+        print(*plan.reasons, sep="\n", file=sys.stderr, flush=True)
+
+    def tell(self, name: str, state: str, reason: str) -> None:
+        """Log and print that a replica has joined or left."""
+        self.log.write(events.Agent(member=name, state=state, reason=reason))
+        if reason or not name.startswith((OWN_REPLICAS, OWN_AGENTS)):
+            print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

@@ -1,0 +1,1 @@
+"""The commands that plan work on a described cluster."""

@@ -1,0 +1,109 @@
+"""The options of `coterie plan --model`, which plans a language model from its configuration."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from coterie.errors import JobError
+
+if TYPE_CHECKING:
+    from coterie.capacity.model_plan import ModelPlan
+    from coterie.model_split import StageMachine
+
+DEFAULT_BATCH, EXAMPLE_TOKENS, CONTEXT_TOKENS = 8, 256, 1024
+
+
+def _option(text: str, *names: str, **settings: Any) -> Any:
+    return typer.Option(*names, help=text, rich_help_panel="Language models", **settings)
+
+
+def _count(text: str) -> Any:
+    return _option(text, metavar="N", min=1, max=1 << 20)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelPlanOptions:
+    model: Annotated[
+        str | None,
+        _option(
+            "Plan for this model on the Hugging Face Hub or in a folder, instead of a job. No "
+            "weights are downloaded.",
+            metavar="NAME",
+        ),
+    ] = None
+    agents: Annotated[
+        int | None, _count("Plan for this many agents on this machine, instead of a cluster.")
+    ] = None
+    memory: Annotated[str | None, _option("The memory of each of them.", metavar="2GB")] = None
+    stages: Annotated[int | None, _count("Split the model into this many stages.")] = None
+    bits: Annotated[int | None, _count("Store frozen weights in 32, 16, 8 or 4 bits.")] = None
+    full: Annotated[bool, _option("Train all weights instead of a LoRA adapter.", "--full")] = False
+    batch: Annotated[int | None, _count("The examples in one step. Defaults to 8.")] = None
+    tokens: Annotated[
+        int | None,
+        _count("The tokens of an example or a conversation. Defaults to 256, or 1024 for serving."),
+    ] = None
+
+    def given(self, *names: str) -> str:
+        """Return the first of these options that was given, or of all if none are named."""
+        names = names or tuple(each.name for each in fields(ModelPlanOptions))
+        return next((f"--{name}" for name in names if getattr(self, name)), "")
+
+
+def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) -> ModelPlan:
+    """Plan for the machines of a cluster file, or else for agents on this machine."""
+    from coterie.capacity.model_plan import ModelPlan, described_machines
+    from coterie.config.cluster import load_cluster
+    from coterie.config.language_model import LoraSpec
+    from coterie.model_split import Generation, Training
+
+    _check(options, cluster is not None, serves)
+    machines = described_machines(load_cluster(cluster)) if cluster else _local_machines(options)
+    from coterie.data.pretrained.weights import ModelSource
+    from coterie.shards.size import model_size
+
+    lora = None if serves or options.full else LoraSpec()
+    size = model_size(ModelSource.named(str(options.model)), lora)
+    batch, tokens = options.batch or DEFAULT_BATCH, options.tokens or EXAMPLE_TOKENS
+    training = Training(batch * tokens, tokens, batch, trains_all=options.full, bits=options.bits)
+    generation = Generation(options.tokens or CONTEXT_TOKENS, bits=options.bits)
+    return ModelPlan.of(size, generation if serves else training, machines, options.stages)
+
+
+def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
+    if not options.model:
+        raise JobError(f"{options.given()} applies only to a language model. Add --model NAME.")
+    if options.bits not in (None, 32, 16, 8, 4):
+        raise JobError(f"--bits is {options.bits}. Use 32, 16, 8 or 4.")
+    conflicts = {
+        "--cluster": has_cluster and options.given("agents", "memory"),
+        "--serve": serves and options.given("full", "batch"),
+        "--full": options.full and options.given("bits"),
+    }
+    for name, other in conflicts.items():
+        if other:
+            raise JobError(f"{name} cannot be combined with {other}. Remove one of them.")
+
+
+def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
+    from coterie.machine.device_speed import measure_speed
+    from coterie.machine.memory_limit import agent_memory_bytes, parse_size
+    from coterie.machine.resources import granted_cores, visible_gpus
+    from coterie.machine.torch_device import best_device
+    from coterie.model_split import StageMachine
+    from coterie.planner.split.memory import PROCESS_BYTES
+
+    num_devices = max(1, len(visible_gpus()))
+    num_agents = options.agents or num_devices
+    limit = None if options.memory is None else parse_size(options.memory)
+    memory_bytes = agent_memory_bytes(limit, num_agents)
+    flops_per_s, read_bytes_per_s = measure_speed(best_device())
+    share = min(1.0, num_devices / num_agents)
+    # Stages take turns when they generate, so each has at least one core to itself.
+    speeds = share * flops_per_s, max(share, min(1.0, 1 / granted_cores())) * read_bytes_per_s
+    names = (f"agent-{number}" for number in range(num_agents))
+    return [StageMachine(name, memory_bytes, PROCESS_BYTES, *speeds) for name in names]

@@ -1,0 +1,297 @@
+"""The `finetune` command, which writes and runs the job that fine-tunes a language model."""
+
+from __future__ import annotations
+
+import shlex
+import textwrap
+from collections.abc import Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from coterie.cli.inspection.dashboard import showing_run
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import (
+    DEFAULT_RUNS_FOLDER,
+    AsJson,
+    AsLines,
+    Overrides,
+    RunsFolder,
+    WriteOutput,
+    command_output,
+)
+from coterie.cli.training.data_job import job_name, write_numbered_job
+from coterie.cli.training.train import (
+    LearnOptions,
+    ResumeFromOption,
+    ResumeOption,
+    find_resume_path,
+    run_job,
+)
+from coterie.errors import JobError
+from coterie.launch.early_imports import fork_server
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import printable
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+    from coterie.launch.finetune import FinetuningJob
+
+DEFAULT_RANK = 8
+MAX_SHOWN_CHARS = 300
+
+
+@dataclass(frozen=True)
+class FinetuneOptions(LearnOptions):
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            metavar="N", help="Stop after N epochs. Defaults to 3, or up to 10 for a small file."
+        ),
+    ] = None
+    steps: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Stop after N optimizer steps.")
+    ] = None
+    lora: Annotated[
+        int | None,
+        typer.Option(metavar="RANK", min=1, help="The rank of the LoRA adapter. Defaults to 8."),
+    ] = None
+    full: Annotated[
+        bool, typer.Option("--full", help="Train all weights instead of a LoRA adapter.")
+    ] = False
+    batch: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, help="The examples in one step, over all agents. Defaults to 8."
+        ),
+    ] = None
+    lr: Annotated[
+        float | None,
+        typer.Option(
+            metavar="RATE",
+            help="The initial learning rate. Defaults to 0.001 for small models, less for large "
+            "ones, and a tenth of that with `--full`.",
+        ),
+    ] = None
+    max_length: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=2,
+            help="Truncate conversations, and split texts, after N tokens. Defaults to 1024, or "
+            "the model's context if that is shorter.",
+        ),
+    ] = None
+    validation: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FRACTION|FILE",
+            help="The fraction of the records to hold out, or a file of validation records. "
+            "Defaults to 0.05, but at most 200 records.",
+        ),
+    ] = None
+    stages: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Split the model's layers among N agents. By default, a model is split only if it "
+            "does not fit on one agent.",
+        ),
+    ] = None
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            metavar="32|16|8|4",
+            help="Store each frozen weight in this many bits. 8 and 4 save memory, but change the "
+            "model's outputs.",
+        ),
+    ] = None
+    trust_remote_code: Annotated[
+        bool,
+        typer.Option("--trust-remote-code", help="Run Python code that comes with the model."),
+    ] = False
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the data and write the job, but do not train.")
+    ] = False
+    changed_keys: Overrides = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+    def task(self, model: str, data: Path) -> dict[str, Any]:
+        """Return the job's `task` section.
+
+        >>> FinetuneOptions(full=True, validation="0.1").task("gpt2", Path("a.csv"))
+        {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
+        """
+        if self.full and self.lora is not None:
+            raise JobError("--lora cannot be combined with --full. Use one of them.")
+        if self.bits not in (None, 32, 16, 8, 4):
+            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
+        rank = None if self.full else self.lora or DEFAULT_RANK
+        optional = {
+            "validation": _fraction_or_file(self.validation),
+            "max_length": self.max_length,
+            "stages": self.stages,
+            "bits": self.bits,
+            "trust_remote_code": self.trust_remote_code or None,
+        }
+        given = {key: value for key, value in optional.items() if value is not None}
+        return {"model": model, "train": data.as_posix(), "lora": rank, **given}
+
+    @property
+    def forks_agents(self) -> bool:
+        """Whether the options already show that local agent processes will hold the whole model."""
+        has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
+        return has_processes and not (self.dry_run or self.stages or self.bits)
+
+    def overrides(self) -> list[str]:
+        """Return the options outside the `task` section as `key=value` overrides.
+
+        >>> FinetuneOptions(steps=5, lr=1e-5, changed_keys=["seed=1"]).overrides()
+        ['until.steps=5', 'optimizer.with.lr=1.0e-05', 'seed=1']
+        """
+        from coterie.config.yaml_io import write_inline
+
+        if self.lr is not None and not 0 < self.lr < float("inf"):
+            raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
+        keys = {"until.steps": self.steps, "batch": self.batch, "optimizer.with.lr": self.lr}
+        own = [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
+        return [*super().overrides(), *own, *(self.changed_keys or ())]
+
+
+def _fraction_or_file(text: str | None) -> float | str | None:
+    try:
+        fraction = float(text or "")
+    except ValueError:
+        return text
+    if not 0 <= fraction < 1:
+        raise JobError(f"--validation is {text}. Use a fraction below 1, such as 0.1, or a file.")
+    return fraction
+
+
+@expand_options(FinetuneOptions)
+def finetune(
+    model: Annotated[
+        str,
+        typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model folder."),
+    ],
+    data: Annotated[
+        Path, typer.Argument(metavar="DATA", help="A JSONL, JSON, CSV, Parquet or text file.")
+    ],
+    options: FinetuneOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Fine-tune a language model on conversations or texts.
+
+    Records may hold `messages`, ShareGPT's `conversations`, Alpaca's `instruction` and `output`,
+    `prompt` and `completion`, `question` and `answer`, or `text`. The command writes the job file
+    NAME.yaml and trains it. For a gated model, set the variable `HF_TOKEN`.
+
+        coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
+        coterie finetune models/base faq.csv --full --epochs 2
+    """
+    imports = fork_server("language_model") if options.forks_agents else nullcontext()
+    with command_output(as_json) as write_output, imports:
+        from coterie.config.job import load_job
+
+        prepared = _prepare(model, data, options)
+        path = write_numbered_job(prepared.values, options.overrides())
+        advice = f"To change it, edit the file and run: coterie train {path}"
+        write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
+        if options.dry_run:  # Otherwise, the run shows the warnings.
+            warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
+            write_output({"job": str(path), "warnings": prepared.notes}, warnings)
+            return
+        job = options.with_invitation(load_job(path), options.changed_keys)
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        comparison = _Comparison.start(job, resume_path, prepared, write_output)
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
+        run_job(job, runs, resume_path, screen, write_output, comparison.finish, options.invite)
+
+
+def _prepare(model: str, data: Path, options: FinetuneOptions) -> FinetuningJob:
+    from coterie.config.installed import require_package
+    from coterie.launch.finetune import finetuning_job
+
+    task, overrides = options.task(model, data), options.overrides()
+    if options.dry_run and (options.resume or options.resume_from or options.dashboard):
+        raise JobError("--dry-run starts no run to resume or to show. Remove one of the options.")
+    if options.dry_run and options.invite:
+        raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
+    for package in ("transformers", *([] if options.full else ["peft"])):
+        require_package(package, "coterie finetune")
+    return finetuning_job(job_name(data), task, overrides)
+
+
+@dataclass(frozen=True)
+class _Comparison:
+    """Shows the responses to a held-out prompt before and after training."""
+
+    prepared: FinetuningJob
+    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
+    write_output: WriteOutput
+    serve_options: list[str] | None = None  # for a model that is split
+
+    @classmethod
+    def start(
+        cls, job: Job, resume_path: Path | None, prepared: FinetuningJob, write_output: WriteOutput
+    ) -> _Comparison:
+        from coterie.launch.finetune import response_before
+        from coterie.launch.split_choice import is_split
+        from coterie.runs.checkpoints.checkpoint import load_resumable
+
+        saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
+        if is_split(job, saved):
+            return cls(prepared, {}, write_output, _serve_options(job))
+        if job.agents.local == 0 or job.engine.kind != "local":
+            return cls(prepared, {}, write_output)
+        write_output(None, ["Loading the model. The first download can take several minutes."])
+        texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
+        write_output(None, _labelled(texts))
+        return cls(prepared, texts, write_output)
+
+    def finish(self, run_folder: Path) -> dict[str, Any]:
+        """Show the trained model's response, and return more fields for the JSON summary."""
+        from coterie.launch.finetune import response_after
+
+        texts = dict(self.texts)
+        if texts:
+            texts["after"] = response_after(run_folder, self.prepared)
+            texts["expected"] = self.prepared.sample.expected
+        advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"
+        if self.serve_options is not None:
+            arguments = shlex.join([str(run_folder), *self.serve_options])
+            advice = f"Serve the model with: coterie serve {arguments}"
+        self.write_output(None, [*_labelled(texts), advice])
+        return {"sample": texts} if texts else {}
+
+
+def _serve_options(job: Job) -> list[str]:
+    """Return the options that serve a model with the resources that have trained it."""
+    options = {
+        "--agents": None if job.agents.local == "auto" else job.agents.local,
+        "--memory": job.agents.memory and f"{job.agents.memory / 1e9:g}GB",
+        "--bits": getattr(job.task, "bits", None),
+    }
+    given = [text for name, value in options.items() if value for text in (name, str(value))]
+    return [*given, "--invite"] if job.agents.remote else given
+
+
+def _labelled(texts: Mapping[str, str]) -> list[str]:
+    """Format each text as one short paragraph, without control characters.
+
+    >>> _labelled({"prompt": "Two\\nlines\\x1b"})
+    ['', 'prompt    Two lines', '']
+    """
+    lines = []
+    for label, text in texts.items():
+        line = " ".join(printable(text).split())
+        short = line if len(line) <= MAX_SHOWN_CHARS else f"{line[:MAX_SHOWN_CHARS]} ..."
+        lines += textwrap.wrap(f"{label:<10}{short}", 100, subsequent_indent=" " * 10)
+    return ["", *lines, ""]

@@ -1,0 +1,639 @@
+"""The commands that start training: `demo`, `train`, `run`, `up` and `federate`."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass, fields, replace
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from coterie.cli.deployment.containers import RestartOptions
+from coterie.cli.inspection.dashboard import WithDashboard, showing_run
+from coterie.cli.machines.machine_options import Invite, MachineOptions
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import (
+    DEFAULT_RUNS_FOLDER,
+    AsJson,
+    AsLines,
+    EngineOverrides,
+    Epochs,
+    JobFile,
+    Memory,
+    Overrides,
+    RunsFolder,
+    WriteOutput,
+    command_output,
+    exit_with_summary,
+    newest_run,
+    parse_overrides,
+    reject_option,
+)
+from coterie.cli.training.data_job import DataOptions, write_data_job
+from coterie.cli.training.script_arguments import UpCommand as UpCommand
+from coterie.errors import CoterieError, JobError
+from coterie.launch.early_imports import fork_server, fork_server_for, fork_server_for_file
+from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.interfaces import reachable_endpoint
+from coterie.runs.log.event_text import Event, EventCallback
+from coterie.tracebacks import split_traceback
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+# Options after the script belong to the script.
+RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
+UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
+
+ResumeOption = Annotated[
+    bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
+]
+ResumeFromOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
+    ),
+]
+
+
+JOB_KEYS = {
+    "epochs": "until.epochs",
+    "agents": "agents.local",
+    "speeds": "agents.speeds",
+    "memory": "agents.memory",
+}
+
+
+@dataclass(frozen=True)
+class LearnOptions(MachineOptions):
+    """Shortcuts for common job keys. An option that is given overrides the job file.
+
+    >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
+    ['agents.speeds=[4.0, 2.0, 1.0]', 'agents.local=3', 'seed=7']
+    """
+
+    epochs: Epochs = None
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            help="The number of agents to start on this machine. Defaults to the job's number, "
+            "or one per GPU.",
+        ),
+    ] = None
+    speeds: Annotated[
+        str | None,
+        typer.Option(
+            metavar="4,2,1",
+            help="Slow down the local agents to these relative speeds, to imitate unequal "
+            "machines. Without `--agents`, one agent is started for each speed.",
+        ),
+    ] = None
+    strategy: Annotated[
+        str | None,
+        typer.Option(
+            help="How agents synchronise: `auto`, a recipe such as `all-reduce` or "
+            "`diloco(32)`, or a chain of transforms."
+        ),
+    ] = None
+    exact: Annotated[
+        bool,
+        typer.Option(
+            "--exact",
+            help="Allow only strategies that equal training on one machine, without local steps "
+            "or compression.",
+        ),
+    ] = False
+    name: Annotated[str | None, typer.Option(help="The name of the run.")] = None
+    seed: Annotated[
+        int | None,
+        typer.Option(help="The random seed for the initial weights and the order of samples."),
+    ] = None
+    dashboard: WithDashboard = False
+    memory: Memory = None
+
+    def overrides(self) -> list[str]:
+        """Return the given options as `key=value` overrides."""
+        from coterie.config.yaml_io import write_inline
+
+        values = {f.name: getattr(self, f.name) for f in fields(LearnOptions)}
+        if self.speeds is not None:
+            values["speeds"] = _parse_speeds(self.speeds)
+            if self.agents is None:
+                values["agents"] = len(values["speeds"])
+        if self.invite and self.agents == 0:  # That is invalid until remote agents are added.
+            values["agents"] = None
+        values["exact"] = self.exact or None
+        order = ("epochs", "speeds", "agents", "memory", "strategy", "exact", "name", "seed")
+        return super().overrides() + [
+            f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
+            for name in order
+            if values[name] is not None
+        ]
+
+    def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
+        """Return the job, opened to other machines if `--invite` is given."""
+        from coterie.launch.open_job import inviting_job
+
+        return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
+
+
+@dataclass(frozen=True)
+class ScriptOptions(LearnOptions):
+    """The options of the commands that can run a script."""
+
+    ranks: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="The world size of a script that runs as under `torchrun`. Faster agents run more "
+            "of the ranks. Defaults to the number of agents at the start.",
+        ),
+    ] = None
+    script_mode: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODE",
+            help="`real-ranks` runs a script as under `torchrun`. `shared-batches` runs it as if "
+            "it were alone, and divides its batches. The default, `auto`, follows the script.",
+        ),
+    ] = None
+
+    def overrides(self) -> list[str]:
+        own = {"ranks": self.ranks, "script_mode": self.script_mode}
+        return [*super().overrides(), *(f"{key}={value}" for key, value in own.items() if value)]
+
+
+def _parse_speeds(text: str) -> list[float]:
+    try:
+        return [float(part) for part in text.strip("[]").split(",")]
+    except ValueError:
+        raise JobError(
+            f"--speeds needs numbers separated by commas, such as 4,2,1, but got {text!r}."
+        ) from None
+
+
+def demo(
+    what: Annotated[
+        str,
+        typer.Argument(
+            metavar="[knowledge]", help="Pass `knowledge` to run the knowledge transfer demo."
+        ),
+    ] = "",
+    dashboard: WithDashboard = False,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Watch three unequal agents train together and survive a crash.
+
+    The demo trains a digit classifier for about a minute. One agent is killed and rejoins.
+    `coterie demo knowledge` instead compares five agents with few labels each, training alone and
+    sharing knowledge.
+    """
+    with command_output(as_json) as write_output:
+        name = f"demo-{datetime.now():%Y%m%d-%H%M%S}"
+        if what == "knowledge":
+            from coterie.launch.knowledge_demo import compare_arms
+
+            with showing_run(write_output, dashboard, as_json, as_lines) as show:
+                result = compare_arms(name, runs, show)
+            write_output(result.as_dict(), [result.describe()])
+            return
+        if what:
+            raise JobError(
+                f"There is no demo named {what!r}. Run `coterie demo` or `coterie demo knowledge`."
+            )
+        from coterie.launch.demo import job
+
+        screen = showing_run(write_output, dashboard, as_json, as_lines)
+        run_job(job(name), runs, None, screen, write_output)
+
+
+@dataclass(frozen=True)
+class TrainOptions(RestartOptions, LearnOptions, DataOptions):
+    changed_keys: EngineOverrides = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+
+@expand_options(TrainOptions)
+def train(
+    path: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|DATA", help="A job file, or the data to write a job file for."
+        ),
+    ],
+    options: TrainOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Train a model from a job file or from data.
+
+    For a CSV or Parquet table, or a folder with a subfolder of images for each class, the command
+    first writes a job file that you can edit. Ctrl-C saves a checkpoint and prints the command that
+    resumes the run. A second Ctrl-C exits without saving.
+
+        coterie train people.csv --label income
+        coterie train photos/ --model microsoft/resnet-50
+        coterie train job.yaml --epochs 20
+        coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
+        coterie train job.yaml --resume --epochs 30
+    """
+    with command_output(as_json) as write_output, ExitStack() as stack:
+        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        stack.enter_context(fork_server_for_file(path, overrides))
+        from coterie.config.job import load_job
+
+        if options.is_data(path):
+            if options.resume or options.resume_from or options.continues:
+                raise JobError(
+                    f"A run is resumed from its job file, not from {path}. Name the job file that "
+                    "the first command wrote, as in: coterie train NAME.yaml --resume"
+                )
+            path, overrides = write_data_job(path, options, overrides, write_output), []
+        job = options.with_keys(load_job(path, overrides))
+        job = options.with_invitation(job, options.changed_keys)
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+
+
+def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
+    """Return the run folder or checkpoint to resume from, or None for a new run."""
+    if resume and resume_from is not None:
+        raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
+    return newest_run(name, runs) if resume else resume_from
+
+
+def run_job(
+    job: Job,
+    runs: Path,
+    resume_path: Path | None,
+    screen: AbstractContextManager[EventCallback],
+    write_output: WriteOutput,
+    finish: Callable[[Path], Mapping[str, Any]] | None = None,
+    invites: bool = False,
+) -> None:
+    """Run a job, show its events, and exit with its exit code.
+
+    After a successful run, `finish` receives its folder and returns more fields for the summary.
+    """
+    from coterie.machine.child_process import EXIT_INTERRUPTED
+
+    with fork_server_for(job):
+        from coterie.launch.choose_trainer import launch
+
+        gc.freeze()  # Collecting the imported modules would delay the exit.
+        with screen as shown, _showing_how_to_join(job, invites, shown, write_output) as show:
+            result = launch(job, runs=runs, resume=resume_path, show=show)
+    has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
+    may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
+    if may_resume and (command := result.resume_command):
+        write_output(None, [f"to resume: {command}{_invite_options(job) if invites else ''}"])
+    more = finish(result.folder) if finish and result.exit_code == 0 else {}
+    exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
+
+
+def _showing_how_to_join(
+    job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
+) -> AbstractContextManager[EventCallback]:
+    """Add invitation codes, or else the address and key, to the events on the screen."""
+    key_instructions = _guest_instructions if job.federation else _join_instructions
+    if invites:
+        from coterie.cli.machines.invite_codes import inviting
+
+        return inviting(job, on_screen, write_output, key_instructions)
+
+    def show(event: dict[str, Any]) -> None:
+        if event["kind"] == "run" and (job.agents.remote or job.federation):
+            write_output(None, key_instructions(event, job))
+        on_screen(event)
+
+    return nullcontext(show)
+
+
+def _invite_options(job: Job) -> str:
+    """Return the options that invite to a resumed run without offering more than before."""
+    from coterie.launch.open_job import can_ship
+
+    options = ["--invite"]
+    if host_of(job.listen) in LOOPBACK_HOSTS:
+        options += ["--set", f"listen={job.listen}"]
+    if not (job.federation or job.agents.ship) and can_ship(job):
+        options += ["--set", "agents.ship=false"]
+    return f" {shlex.join(options)}"
+
+
+def _who_can_join(event: Event, role: str, everyone: str) -> str:
+    is_loopback = host_of(event["endpoint"]) in LOOPBACK_HOSTS
+    return (
+        f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
+    )
+
+
+def _join_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+    from coterie.transport.control.keys import JoinKey
+
+    folder, minutes = Path(event["folder"]), job.agents.key_minutes
+    key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
+    code_option = " --accept-code" if job.agents.ship else ""
+    try:
+        key_text = shlex.quote(JoinKey.read(key_file).text())
+    except CoterieError:  # the run has ended already
+        key_text = key_file.name
+    if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
+        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
+    who_can_join = _who_can_join(event, "agents", "Other machines")
+    time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
+    return [
+        f"{who_can_join} can join at any time with:",
+        f"  coterie join {address} --key {key_text}{code_option}",
+        f"Keep the key secret. Anyone who has it can join.{time_limit}",
+    ]
+
+
+@dataclass(frozen=True)
+class ScriptRunOptions(ScriptOptions):
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+    alone: Annotated[
+        bool,
+        typer.Option(
+            "--alone", help="Run the script with plain Python, without agents or a run folder."
+        ),
+    ] = False
+    changed_keys: EngineOverrides = None
+
+    def reject_run_options(self) -> None:
+        """Raise JobError for options that have no effect with `--alone`."""
+        changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
+        allowed = ("alone", "agents") if self.agents == 1 else ("alone",)
+        if set(changed).difference(allowed):
+            flags = (f"--{name.replace('_', '-')}" for name in changed if name != "alone")
+            others = ", ".join(flags).replace("changed-keys", "set")
+            raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
+
+
+@expand_options(ScriptRunOptions)
+def run(
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="SCRIPT.py [ARGS]",
+            help="A training script, followed by its own arguments.",
+            callback=reject_option,
+        ),
+    ],
+    options: ScriptRunOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Run your own training script on several agents.
+
+    Coterie's options go before the script, and the script's own options go after it. `--epochs`
+    before the script can stop the script's loop early, but cannot extend it.
+
+        coterie run --agents 4 train.py --epochs 10
+    """
+    has_agents = not options.alone and options.agents != 0
+    imports = fork_server("script", Path(words[0])) if has_agents else nullcontext()
+    with command_output(as_json) as write_output, imports:
+        from coterie.launch.choose_trainer import script_job
+
+        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        job = script_job(Path(words[0]), words[1:], {}, overrides)
+        if options.alone:
+            options.reject_run_options()
+            raise typer.Exit(run_plain_python(words))
+        job = options.with_invitation(job, overrides)
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        screen = showing_run(write_output, options.dashboard, as_json)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+
+
+def run_plain_python(arguments: Sequence[str]) -> int:
+    """Run a script with plain Python, replacing this process where the system allows it."""
+    command = [sys.executable, *arguments]
+    if os.name == "posix":
+        os.execv(command[0], command)
+    return subprocess.call(command)
+
+
+@dataclass(frozen=True)
+class OpenRunOptions(RestartOptions, ScriptOptions):
+    wait: Annotated[
+        int,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Start training once this many remote agents have joined, or `agents.remote` "
+            "if that is larger.",
+        ),
+    ] = 1
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address that other machines connect to. Defaults to this machine's "
+            "address and a free port.",
+        ),
+    ] = ""
+    ship: Annotated[
+        bool,
+        typer.Option(
+            "--ship", help="Send the job's code to agents that join with `--accept-code`."
+        ),
+    ] = False
+    key_minutes: Annotated[
+        float | None,
+        typer.Option(
+            metavar="N", help="Let the printed key expire for new agents after N minutes."
+        ),
+    ] = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+    def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the job's `agents` section with these options applied."""
+        remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
+        if self.key_minutes is not None:
+            agents = {**agents, "key_minutes": self.key_minutes}
+        if self.agents == 0:
+            agents = {**agents, "local": 0, "speeds": None, "spares": 0}
+        return {**agents, "remote": remote, "ship": ship}
+
+
+@expand_options(OpenRunOptions)
+def up(
+    path: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|SCRIPT.py", help="A job file or a script.", callback=reject_option
+        ),
+    ] = Path("job.yaml"),
+    args: Annotated[
+        list[str] | None, typer.Argument(metavar="[ARGS]", help="Arguments for the script.")
+    ] = None,
+    overrides: Overrides = None,
+    options: OpenRunOptions = OpenRunOptions(),
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Start a run that other machines can join.
+
+    The command prints the `coterie join` line for the other machines, and waits up to a day for the
+    first of them. More can join at any time. Put Coterie's options before a script.
+
+        coterie up job.yaml
+        coterie up train.py --epochs 10
+    """
+    with command_output(as_json) as write_output:
+        from coterie.launch.open_job import is_overridden
+
+        # A job with no local agents is invalid until its remote agents have been added.
+        common = replace(options, agents=options.agents or None)
+        all_overrides = [*common.overrides(), *(overrides or ())]
+        job = load_job_or_script(path, args or (), all_overrides)
+        if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
+            options = replace(options, listen=options.listen or job.listen)
+        job = _open_to_others(job, options, str(path))
+        job = options.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        screen = showing_run(write_output, options.dashboard, as_json)
+        run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
+
+
+def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
+    """Load a job file, or build the job that runs a script."""
+    if path.suffix == ".py":
+        from coterie.launch.choose_trainer import script_job
+        from coterie.launch.open_job import ONE_DAY_S
+
+        return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
+    if args:
+        raise JobError(
+            f"The job file {path} takes no arguments, but got {' '.join(args)}. Only scripts "
+            "take arguments."
+        )
+    from coterie.config.job import load_job
+
+    return load_job(path, overrides)
+
+
+def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
+    """Return the job with remote agents and an address that they can reach."""
+    from coterie.config.job import parse_job
+    from coterie.launch.open_job import ONE_DAY_S, inviting_address, reachable_address
+
+    job_data = options.with_keys(job).model_dump(by_alias=True)
+    agents = options.agent_settings(job_data["agents"])
+    if "join_timeout_s" not in job.agents.model_fields_set:
+        agents["join_timeout_s"] = ONE_DAY_S
+    default_address = inviting_address if options.invite else reachable_address
+    listen_address = options.listen or default_address(job.listen)
+    return parse_job({**job_data, "listen": listen_address, "agents": agents}, source)
+
+
+@dataclass(frozen=True)
+class FederateFlags(RestartOptions):
+    """The options of a federated run."""
+
+    simulate: Annotated[
+        bool,
+        typer.Option(
+            "--simulate",
+            help="Simulate all guests in this process instead of waiting for real ones.",
+        ),
+    ] = False
+    invite: Invite = False
+    dashboard: WithDashboard = False
+    changed_keys: Overrides = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+
+@expand_options(FederateFlags)
+def federate(
+    path: JobFile,
+    options: FederateFlags,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Start federated training with guests who keep their data.
+
+    The command prints how guests join. Limit the run with `until.rounds` or `until.minutes`.
+
+        coterie federate job.yaml --simulate
+        coterie federate job.yaml --invite
+    """
+    with command_output(as_json) as write_output:
+        job = options.with_keys(_load_job(path, options))
+        resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume = options.resume_or_exit(job, runs, resume, write_output)
+        from coterie.launch.federate import launch_federation
+
+        with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:
+            joining = _showing_how_to_join(job, options.invite, on_screen, write_output)
+            with nullcontext(on_screen) if options.simulate else joining as show:
+                result = launch_federation(job, options.simulate, runs, resume, show)
+        if result.exit_code and (command := result.resume_command):
+            command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
+            command += _invite_options(job) if options.invite else ""
+            write_output(None, [f"to resume: {command}"])
+        exit_with_summary(result.summary, result.exit_code, write_output)
+
+
+def _load_job(path: Path, options: FederateFlags) -> Job:
+    """Load the job, and run the checks that do not need torch."""
+    from coterie.config.installed import check_installed
+    from coterie.config.job import load_job
+    from coterie.config.named_code import check_named_code
+    from coterie.launch.open_job import inviting_job
+
+    if options.invite and options.simulate:
+        raise JobError("--simulate has no real guests to invite. Remove --invite or --simulate.")
+    overrides = options.changed_keys or []
+    job = load_job(path, overrides)
+    if job.federation is None:
+        raise JobError(
+            f"{path} has no `federation` key. Add one, such as `federation: {{guests: 3}}`, or "
+            "use coterie train."
+        )
+    check_named_code(job)
+    check_installed(job)
+    return inviting_job(job, overrides) if options.invite else job
+
+
+def _guest_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.config.user_code import read_sources
+    from coterie.federation.terms import Terms
+    from coterie.transport.control.key_files import guest_key_file
+
+    assert job.federation is not None
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
+    folder = job.given_keys or Path(event["folder"])
+    files = read_sources(Terms.of(job).job_at(job.root))
+    key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
+    return [
+        f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
+        + (f", and {', '.join(files)}." if files else "."),
+        f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
+        f"  coterie join {address} --key {key} --data my_data.yaml",
+    ]

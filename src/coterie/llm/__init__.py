@@ -1,0 +1,1 @@
+"""Language models: chat formats, the loss, generation and export, without HTTP or agents."""

@@ -1,0 +1,169 @@
+"""What all generation engines share: the open responses, their text, and when they end."""
+
+from __future__ import annotations
+
+import itertools
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Generator, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from coterie.errors import CoterieError, quoted
+from coterie.llm.chat_template import end_token_ids
+from coterie.llm.generation.request import (
+    FinishReason,
+    GenerationError,
+    Limits,
+    Output,
+    Request,
+)
+from coterie.llm.generation.sampling import Sampled
+from coterie.llm.generation.scheduler import Sequence
+from coterie.llm.generation.text import TextStream
+
+CONTEXT_KEYS = ("max_position_embeddings", "max_seq_len", "context_length")
+DEFAULT_CONTEXT_TOKENS = 8192  # for recurrent models and others that state no limit
+
+StepOutputs = list[tuple[int, Output | CoterieError]]
+
+
+@dataclass(frozen=True)
+class Response:
+    """A request, and what has been generated for it."""
+
+    request: Request
+    sequence: Sequence
+    text: TextStream
+    context_tokens: int  # the limit when the request arrived
+
+
+class BaseEngine(ABC):
+    """Generates responses to many requests at once. Only one thread may use it."""
+
+    limits: Limits
+    outage = ""  # why a server must refuse new requests for now
+
+    def __init__(self, tokenizer: Any, end_tokens: Collection[int], max_running: int) -> None:
+        self.tokenizer, self.max_running = tokenizer, max_running
+        self._end_tokens = end_tokens
+        self._responses: dict[int, Response] = {}
+        self._ids = itertools.count()
+
+    @abstractmethod
+    def step(self) -> StepOutputs:
+        """Make progress, and return the new outputs by request id. An error ends a request."""
+
+    @abstractmethod
+    def reset(self) -> None:
+        """Drop all requests and caches."""
+
+    @abstractmethod
+    def _enqueue(self, sequence: Sequence) -> None:
+        """Schedule a new sequence."""
+
+    @abstractmethod
+    def _remove(self, sequence: Sequence) -> None:
+        """Stop scheduling a sequence."""
+
+    @property
+    def num_requests(self) -> int:
+        """The number of requests that are running or waiting."""
+        return len(self._responses)
+
+    def add(self, request: Request) -> int:
+        """Queue a request and return its id, or raise `InvalidRequest`."""
+        self.limits.check(request)
+        sequence = Sequence(next(self._ids), [*request.prompt, *request.generated])
+        text = TextStream(self.tokenizer, request)
+        self._responses[sequence.id] = Response(request, sequence, text, self.limits.context_tokens)
+        self._enqueue(sequence)
+        return sequence.id
+
+    def cancel(self, request_id: int) -> None:
+        """Stop generating for a request. Nothing happens if it has ended already."""
+        if (response := self._responses.pop(request_id, None)) is not None:
+            self._remove(response.sequence)
+
+    def stream(self, request: Request) -> Generator[Output, None, None]:
+        """Yield the outputs of a request on an idle engine. Closing the generator cancels it."""
+        for _, output in self._run([request]):
+            yield output
+
+    def generate(self, requests: Iterable[Request]) -> list[str]:
+        """Return the text of the response to each request. The engine must be idle."""
+        requests = list(requests)
+        texts = [""] * len(requests)
+        for index, output in self._run(requests):
+            texts[index] += output.text
+        return texts
+
+    def _run(self, requests: list[Request]) -> Generator[tuple[int, Output], None, None]:
+        assert not self._responses, "the outputs of the other requests would be lost"
+        indices: dict[int, int] = {}
+        try:
+            for index, request in enumerate(requests):
+                indices[self.add(request)] = index
+            while self._responses:
+                for request_id, output in self.step():
+                    if isinstance(output, CoterieError):
+                        raise output
+                    yield indices[request_id], output
+        except KeyboardInterrupt:  # It may have come between the scheduler and the runner.
+            self.reset()
+            raise
+        finally:
+            for request_id in indices:
+                self.cancel(request_id)
+
+    def _extend(self, response: Response, sampled: Sampled) -> Output:
+        """Add a token to a response, and end the response if that was its last."""
+        sequence = response.sequence
+        sequence.tokens.append(sampled.token)
+        text, reason = self._decode(response, sampled.token)
+        if reason is not None:
+            self.cancel(sequence.id)
+        num_cached = min(sequence.num_reused, len(response.request.prompt))
+        return Output(sampled.token, text, reason, sampled.logprob, sampled.top, num_cached)
+
+    def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:
+        request, stream = response.request, response.text
+        if token in self._end_tokens and not request.ignore_eos:
+            return stream.finish(), "stop"
+        text = stream.add(token)
+        length = len(response.sequence.tokens)
+        is_full = length >= response.context_tokens
+        if is_full or length - len(request.prompt) == request.max_tokens:
+            text += stream.finish()
+            return text, "stop" if stream.is_stopped else "length"
+        return text, "stop" if stream.is_stopped else None
+
+
+def as_failure(cause: Exception) -> GenerationError:
+    """Return the error with which a response ends after an exception."""
+    if isinstance(cause, GenerationError):
+        return cause
+    error = GenerationError(
+        f"The model failed ({quoted(cause):.300}). Try again, with a shorter prompt if it ran out "
+        "of memory."
+    )
+    error.__cause__ = cause
+    return error
+
+
+def model_context_tokens(config: Any) -> int:
+    """Return the length of the longest sequence that the engine computes exactly."""
+    stated = (getattr(config, key, None) for key in CONTEXT_KEYS)
+    limit = next((int(each) for each in stated if each and each > 0), DEFAULT_CONTEXT_TOKENS)
+    rope = getattr(config, "rope_parameters", None) or {}
+    if rope.get("rope_type") == "longrope":
+        # Beyond this length the model switches frequencies, which invalidates all cached keys.
+        key = "original_max_position_embeddings"
+        return min(limit, int(rope.get(key) or getattr(config, key, 0) or limit))
+    return limit
+
+
+def end_tokens(generation_config: Any, tokenizer: Any) -> frozenset[int]:
+    """Return the tokens that end a response."""
+    configured = generation_config.eos_token_id
+    listed = configured if isinstance(configured, list) else [configured]
+    return frozenset({*listed, *end_token_ids(tokenizer)} - {None})

@@ -1,0 +1,132 @@
+"""The generation engine, which joins the scheduler, a runner, sampling and decoding."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from coterie.errors import JobError, format_size
+from coterie.llm.generation.base_engine import (
+    BaseEngine,
+    StepOutputs,
+    as_failure,
+    end_tokens,
+    model_context_tokens,
+)
+from coterie.llm.generation.choose_runner import choose_runner
+from coterie.llm.generation.packed_runner import cache_shape
+from coterie.llm.generation.request import Limits
+from coterie.llm.generation.sampling import sample_output
+from coterie.llm.generation.scheduler import Scheduler, Sequence
+from coterie.machine.torch_device import free_bytes
+from coterie.machine.torch_modules import base_model
+
+CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
+CPU_BATCH_TOKENS, GPU_BATCH_TOKENS = 256, 2048
+
+
+@dataclass(frozen=True)
+class EngineOptions:
+    """The resources that an engine may use. None chooses a value that suits the device."""
+
+    max_running: int = 32  # the requests that are computed together
+    cache_bytes: int | None = None  # the size of the KV cache, which also limits the context
+    max_batch_tokens: int | None = None  # the tokens of one forward pass
+
+
+class Engine(BaseEngine):
+    """Generates with a module in this process.
+
+    The module is optimized in place. It still computes logits and can `generate`, but it can no
+    longer be trained or saved.
+
+    Raises:
+        UnsupportedModel: If the engine cannot reproduce what the module generates.
+    """
+
+    def __init__(self, module: Any, tokenizer: Any, options: EngineOptions | None = None) -> None:
+        options = options or EngineOptions()
+        self.module = module
+        model: Any = base_model(module)
+        config = model.config.get_text_config()
+        limits = Limits(model_context_tokens(config), config.vocab_size)
+        self._runner, self.path = choose_runner(module, limits)
+        default_batch_tokens = CPU_BATCH_TOKENS if model.device.type == "cpu" else GPU_BATCH_TOKENS
+        self._scheduler = Scheduler(
+            _cache_tokens(model, options.cache_bytes),
+            options.max_running,
+            options.max_batch_tokens or default_batch_tokens,
+            splits_prompts=self._runner.splits_prompts,
+        )
+        context_tokens = min(limits.context_tokens, self._scheduler.cache_tokens)
+        self.limits = replace(limits, context_tokens=context_tokens)
+        super().__init__(
+            tokenizer, end_tokens(model.generation_config, tokenizer), options.max_running
+        )
+
+    def step(self) -> StepOutputs:
+        """Run one forward pass, and return the new outputs by request id. An error ends one."""
+        if not self._responses:
+            return []
+        batch = self._scheduler.schedule()
+        try:
+            with torch.inference_mode():
+                logits_BV = self._runner.run(batch).float().cpu().numpy()
+        except Exception as error:
+            return self._fail_running(error)
+        self._scheduler.advance(batch)
+        ready = [chunk.id for chunk in batch.chunks if chunk.needs_logits]
+        outputs: StepOutputs = []
+        for request_id, logits_V in zip(ready, logits_BV, strict=True):
+            response = self._responses[request_id]
+            request, tokens = response.request, response.sequence.tokens
+            try:
+                sampled = sample_output(
+                    logits_V, request.sampling, tokens, len(request.prompt), request.logprobs
+                )
+                outputs.append((request_id, self._extend(response, sampled)))
+            except Exception as error:  # One response must not end the others.
+                self.cancel(request_id)
+                outputs.append((request_id, as_failure(error)))
+        return outputs
+
+    def _enqueue(self, sequence: Sequence) -> None:
+        self._scheduler.add(sequence)
+
+    def _remove(self, sequence: Sequence) -> None:
+        self._scheduler.remove(sequence)
+
+    def _fail_running(self, cause: Exception) -> StepOutputs:
+        """End the running requests, whose caches may be half written. The others keep waiting."""
+        failed, waiting = self._scheduler.running, self._scheduler.waiting
+        kept = {sequence.id: self._responses[sequence.id] for sequence in waiting}
+        self.reset()
+        self._responses = kept
+        self._scheduler.waiting.extend(waiting)
+        return [(sequence.id, as_failure(cause)) for sequence in failed]
+
+    def reset(self) -> None:
+        """Drop all requests, and free all caches."""
+        self._responses = {}
+        self._scheduler = replace(self._scheduler)
+        self._runner.clear()
+
+
+def _cache_tokens(model: Any, cache_bytes: int | None) -> int:
+    """Return how many tokens the KV cache may hold."""
+    config = model.config.get_text_config()
+    try:
+        token_bytes = math.prod(cache_shape(config, 1)) * int(model.dtype.itemsize)
+    except (AttributeError, TypeError):  # A recurrent model's state does not grow.
+        token_bytes = 1
+    if cache_bytes is None:
+        cache_bytes = int(CACHE_SHARE * free_bytes(model.device.type))
+    if cache_bytes < 2 * token_bytes:
+        raise JobError(
+            f"The KV cache has only {format_size(cache_bytes, 'MB')}, which is too little for this "
+            "model. Free some memory, or use a smaller model."
+        )
+    return cache_bytes // token_bytes

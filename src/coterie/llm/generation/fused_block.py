@@ -1,0 +1,144 @@
+"""Computes the transformer block of Llama and its relatives on the CPU with few calls to torch.
+
+For a small model that decodes, the overhead of the calls takes almost as long as the matrix
+products. This block joins the projections that share an input, and works in place.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from coterie.llm.generation.linear import FastLinear, linear_weights
+from coterie.llm.generation.packed_runner import PackedBatch
+
+BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
+
+
+def fuse_blocks(model: nn.Module) -> None:
+    """Make every block that has the standard structure use `FusedBlock` for packed batches."""
+    for block in [part for part in model.modules() if can_fuse(part)]:
+        block.forward = FusedBlock(block)
+
+
+class FusedBlock:
+    """Replaces the `forward` method of a block. Ordinary calls still go to the original."""
+
+    def __init__(self, block: Any) -> None:
+        attention, config = block.self_attn, block.self_attn.config
+        self._block = weakref.ref(block)  # A cycle would keep a replaced model in memory.
+        self._original = type(block).forward
+        self._layer, self._scale = attention.layer_idx, attention.scaling
+        of_model = config.sliding_window if config.model_type == "mistral" else None
+        self._window = getattr(attention, "sliding_window", of_model)
+        self._head_size = attention.head_dim
+        num_queries, num_keys = config.num_attention_heads, config.num_key_value_heads
+        self._head_counts = [num_queries, 2 * num_keys]
+        self._num_rotated = num_queries + num_keys
+        self._qkv = _join(attention, "q_proj", "k_proj", "v_proj")
+        self._output = _join(attention, "o_proj")
+        self._gate_up = _join(block.mlp, "gate_proj", "up_proj")
+        self._down = _join(block.mlp, "down_proj")
+        # The norms also apply the scale of the packed matrix that follows them.
+        epsilon = config.rms_norm_eps
+        self._first_norm = _RmsNorm(block.input_layernorm.weight, epsilon, self._qkv.scale)
+        weight_H = block.post_attention_layernorm.weight
+        self._second_norm = _RmsNorm(weight_H, epsilon, self._gate_up.scale)
+        self._head_norm = None
+        if hasattr(attention, "q_norm"):
+            rows = [attention.q_norm.weight] * num_queries + [attention.k_norm.weight] * num_keys
+            self._head_norm = _RmsNorm(torch.stack(rows), epsilon)
+
+    def __call__(self, hidden_1TH: Tensor, *args: Any, **options: Any) -> Any:
+        batch: PackedBatch | None = options.get("packed_batch")
+        if batch is None:
+            return self._original(self._block(), hidden_1TH, *args, **options)
+        hidden_TH = hidden_1TH[0]
+        attended = self._attend(self._first_norm(hidden_TH), batch, options["position_embeddings"])
+        hidden_TH.add_(self._output.unscaled(attended), alpha=self._output.scale)
+        gate, up = self._gate_up.unscaled(self._second_norm(hidden_TH)).chunk(2, 1)
+        hidden_TH.add_(self._down.unscaled(functional.silu(gate).mul_(up)), alpha=self._down.scale)
+        return hidden_1TH
+
+    def _attend(
+        self, normed_TH: Tensor, batch: PackedBatch, angles: tuple[Tensor, Tensor]
+    ) -> Tensor:
+        qkv, num_tokens = self._qkv.unscaled(normed_TH), batch.num_tokens
+        if self._qkv.bias_O is not None:
+            qkv += self._qkv.bias_O
+        heads = qkv.view(1, num_tokens, -1, self._head_size)
+        rotated = heads.narrow(2, 0, self._num_rotated)
+        if self._head_norm is not None:
+            rotated.copy_(self._head_norm(rotated))
+        if batch.rotation is None:
+            batch.rotation = _rotation(*angles)
+        cos, signed_sin = batch.rotation
+        halves = rotated.view(num_tokens, -1, 2, self._head_size // 2)
+        swapped = halves.flip(2)
+        halves.mul_(cos).addcmul_(swapped, signed_sin)
+        query, new = heads.transpose(1, 2).split_with_sizes(self._head_counts, 1)
+        output = batch.attend(self._layer, query, new, self._scale, self._window)
+        return output.reshape(num_tokens, -1)
+
+
+class _RmsNorm:
+    """Computes x / sqrt(mean(x²) + ε) as x √n / hypot(|x|, √(nε)), which takes fewer calls."""
+
+    def __init__(self, weight: Tensor, epsilon: float, scale: float = 1.0) -> None:
+        size = weight.shape[-1]
+        self._weight = weight.detach().float() * (size**0.5 * scale)
+        self._floor = torch.tensor((size * epsilon) ** 0.5)
+
+    def __call__(self, values: Tensor) -> Tensor:
+        lengths: Tensor = torch.linalg.vector_norm(values, 2, -1, True)
+        return values.div(lengths.hypot_(self._floor)).mul_(self._weight)
+
+
+class _Columns(nn.Module):
+    """Stands in for one of several joined layers in ordinary calls, so that no copy is kept."""
+
+    def __init__(self, joined: FastLinear, start: int, end: int) -> None:
+        super().__init__()
+        self._joined, self._columns = joined, slice(start, end)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        outputs: Tensor = self._joined(inputs)
+        return outputs[..., self._columns].contiguous()
+
+
+def can_fuse(block: Any) -> bool:
+    """Check whether a module is a block with the standard structure."""
+    if type(block).__name__ not in BLOCKS:
+        return False
+    attention, mlp = block.self_attn, block.mlp
+    if {type(attention).__module__, type(mlp).__module__} != {type(block).__module__}:
+        return False
+    qkv = [linear_weights(each) for each in (attention.q_proj, attention.k_proj, attention.v_proj)]
+    others = map(linear_weights, (attention.o_proj, mlp.gate_proj, mlp.up_proj, mlp.down_proj))
+    norms = [part for name, part in block.named_modules() if name.endswith("norm")]
+    return (
+        attention.config.hidden_act == "silu"
+        and all(each is not None for each in qkv)
+        and all(each is not None and each.bias_O is None for each in others)
+        and all(type(norm).__name__.endswith("RMSNorm") for norm in norms)
+    )
+
+
+def _join(parent: nn.Module, *names: str) -> FastLinear:
+    """Join the named layers of a module into one, and replace them by its columns."""
+    layers = [each for name in names if (each := linear_weights(getattr(parent, name)))]
+    joined, start = FastLinear(layers), 0
+    for name, layer in zip(names, layers, strict=True):
+        setattr(parent, name, _Columns(joined, start, start + len(layer.weight_OI)))
+        start += len(layer.weight_OI)
+    return joined
+
+
+def _rotation(cos_1TD: Tensor, sin_1TD: Tensor) -> tuple[Tensor, Tensor]:
+    """Arrange the rotary embedding for heads of the shape (tokens, heads, 2, head size / 2)."""
+    shape = (cos_1TD.shape[1], 1, 2, -1)
+    return cos_1TD.reshape(shape), sin_1TD.reshape(shape) * torch.tensor([[-1.0], [1.0]])

@@ -1,0 +1,173 @@
+"""Speeds up the linear layers of a language model on the CPU, without changing their weights.
+
+Decoding reads every weight for every token, so its speed is limited by memory bandwidth. Most
+checkpoints have 16-bit weights, but most CPUs compute slowly in 16 bits. FBGEMM's kernel reads
+float16 weights and computes in float32, which halves the traffic and keeps float32's accuracy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from coterie.llm.frozen import FrozenWeight
+from coterie.machine.torch_internals import float16_product
+
+Product = Callable[[Tensor], Tensor]
+
+FLOAT16_MAX_EXPONENT = 15
+# Scaled into float16's range, a bfloat16 weight is exact unless it is 2**31 times smaller than the
+# largest. Its error is then far below float32's rounding of the sum that it is added to.
+MAX_SCALED_ERROR = 2.0**-25
+FEW_ROWS = 16  # Up to here, BLAS is faster with the weights as the left operand.
+SLICE_VALUES = 1 << 23  # Packing needs a float32 copy, so larger matrices are packed in slices.
+CHECKED_ROWS = 256  # at a time, so that the check needs no second copy of a matrix
+
+
+class LinearWeights(NamedTuple):
+    """A linear layer's tensors. Without a LoRA adapter, the rank R is zero."""
+
+    weight_OI: Tensor
+    bias_O: Tensor | None
+    down_RI: Tensor
+    up_OR: Tensor
+
+    @classmethod
+    def plain(cls, weight_OI: Tensor, bias_O: Tensor | None) -> LinearWeights:
+        """Describe a layer without an adapter."""
+        num_outputs, num_inputs = weight_OI.shape
+        return cls(weight_OI, bias_O, torch.empty(0, num_inputs), torch.empty(num_outputs, 0))
+
+
+class FastLinear(nn.Module):
+    """Linear layers that read the same input, as one matrix product in float32."""
+
+    def __init__(self, layers: Sequence[LinearWeights]) -> None:
+        super().__init__()
+        weights = [layer.weight_OI for layer in layers]
+        packed = _pack(weights)
+        self.is_packed = packed is not None
+        self._product, self.scale = packed or (_float32_product(_joined(weights).float()), 1.0)
+        self.bias_O: Tensor | None = None
+        if any(layer.bias_O is not None for layer in layers):
+            biases = [torch.zeros(len(w)) if b is None else b.float() for w, b, *_ in layers]
+            self.bias_O = torch.cat(biases)
+        # Adapters stay apart, because merged weights would not fit into 16 bits.
+        self._down_IR = torch.cat([layer.down_RI for layer in layers]).t()
+        ups = [layer.up_OR.t() / self.scale for layer in layers]
+        self._up_RO: Tensor = torch.block_diag(*ups)  # type: ignore[no-untyped-call]
+        self._has_adapter = len(self._up_RO) > 0
+
+    def unscaled(self, rows_TI: Tensor) -> Tensor:
+        """Return the outputs without the bias, and divided by `scale`."""
+        rows_TO = self._product(rows_TI)
+        if self._has_adapter:
+            rows_TO.addmm_(rows_TI.mm(self._down_IR), self._up_RO)
+        return rows_TO
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        """Apply the layers to the last dimension."""
+        rows_TO = self.unscaled(inputs.reshape(-1, inputs.shape[-1])).mul_(self.scale)
+        if self.bias_O is not None:
+            rows_TO += self.bias_O
+        return rows_TO.view(*inputs.shape[:-1], -1)
+
+
+def linear_weights(layer: Any) -> LinearWeights | None:
+    """Return the tensors of a linear layer or a plain LoRA layer, or None for any other module."""
+    from transformers.pytorch_utils import Conv1D
+
+    if _is_peft(layer):
+        return _lora_weights(layer)
+    if type(layer) not in (nn.Linear, Conv1D):
+        return None
+    stored = layer.weight
+    if isinstance(stored, FrozenWeight):
+        stored = getattr(stored.matrices[0], "values", None)
+    if stored is None:  # Packing would enlarge a quantized matrix.
+        return None
+    weight_OI = stored.detach() if type(layer) is nn.Linear else stored.detach().t()
+    return LinearWeights.plain(weight_OI, None if layer.bias is None else layer.bias.detach())
+
+
+def replace_linear_layers(module: nn.Module) -> None:
+    """Replace every linear layer below `module` by a `FastLinear`."""
+    for name in [name for name, _ in module.named_children()]:
+        child = getattr(module, name)
+        if (weights := linear_weights(child)) is not None:
+            setattr(module, name, FastLinear([weights]))
+        elif not _is_peft(child):  # Other PEFT layers read the weights of the layer they wrap.
+            replace_linear_layers(child)
+
+
+def packable_weights(module: nn.Module) -> list[str]:
+    """Return the names of the weights that can be packed on this CPU if they have 16 bits."""
+    if float16_product(torch.ones(1, 1)) is None:
+        return []
+    return [f"{name}.weight" for name, part in module.named_modules() if type(part) is nn.Linear]
+
+
+def slice_rows(num_inputs: int) -> int:
+    """Return the number of a matrix's rows that are packed at once."""
+    return max(1, SLICE_VALUES // num_inputs // CHECKED_ROWS) * CHECKED_ROWS
+
+
+def _pack(weights: Sequence[Tensor]) -> tuple[Product, float] | None:
+    """Return the product with scaled float16 matrices and their scale, if they are exact."""
+    largest = max(abs(float(end)) for weight_OI in weights for end in weight_OI.aminmax())
+    if not 2.0**-30 < largest < 2.0**30:
+        return None
+    scale = 2.0 ** (math.frexp(largest)[1] - FLOAT16_MAX_EXPONENT)  # A power of two is exact.
+    if sum(each.numel() for each in weights) <= SLICE_VALUES:
+        weights = [_joined(weights)]
+    num_rows = slice_rows(weights[0].shape[1])
+    products = []
+    for part_OI in (part for each in weights for part in torch.split(each, num_rows)):
+        if (product := _pack_slice(part_OI, scale)) is None:
+            return None
+        products.append(product)
+    if len(products) == 1:
+        return products[0], scale
+    return lambda rows_TI: torch.cat([each(rows_TI) for each in products], 1), scale
+
+
+def _pack_slice(weight_OI: Tensor, scale: float) -> Product | None:
+    scaled_OI = torch.empty(weight_OI.shape, dtype=torch.float32).copy_(weight_OI).div_(scale)
+    for rows in torch.split(scaled_OI, CHECKED_ROWS):
+        if not rows.half().float().sub_(rows).abs_().max() <= MAX_SCALED_ERROR:
+            return None
+    return float16_product(scaled_OI)
+
+
+def _joined(weights: Sequence[Tensor]) -> Tensor:
+    return torch.cat([*weights]) if len(weights) > 1 else weights[0]
+
+
+def _float32_product(weight_OI: Tensor) -> Product:
+    def product(rows_TI: Tensor) -> Tensor:
+        if 1 < rows_TI.shape[0] <= FEW_ROWS:
+            return weight_OI.mm(rows_TI.t()).t().contiguous()
+        return nn.functional.linear(rows_TI, weight_OI)
+
+    return product
+
+
+def _is_peft(layer: nn.Module) -> bool:
+    return type(layer).__module__.startswith("peft.")
+
+
+def _lora_weights(layer: Any) -> LinearWeights | None:
+    from peft.tuners import lora
+
+    if type(layer) is not lora.Linear or len(layer.active_adapters) != 1:
+        return None
+    name, base = layer.active_adapters[0], linear_weights(layer.base_layer)
+    is_plain = name in layer.lora_A and not (layer.lora_variant or layer.lora_bias[name])
+    if base is None or not is_plain or layer.merged or layer.disable_adapters:
+        return None
+    down_RI, up_OR = (part[name].weight.detach().float() for part in (layer.lora_A, layer.lora_B))
+    return base._replace(down_RI=down_RI, up_OR=up_OR * layer.scaling[name])

@@ -1,0 +1,142 @@
+"""The requests that the generation engine accepts, and the outputs that it returns."""
+
+from __future__ import annotations
+
+import math
+import secrets
+from dataclasses import dataclass, field
+from typing import Literal
+
+from coterie.errors import CoterieError, JobError
+
+FinishReason = Literal["stop", "length"]
+
+MAX_LOGPROBS = 20
+RANGES = {
+    "temperature": (0, 100),
+    "top_p": (0, 1),
+    "top_k": (0, math.inf),
+    "min_p": (0, 1),
+    "presence_penalty": (-2, 2),
+    "frequency_penalty": (-2, 2),
+    "repetition_penalty": (0.01, 100),
+}
+MAX_BIAS = 100
+
+
+class GenerationError(CoterieError):
+    """The model failed while it computed a response."""
+
+
+class InvalidRequest(JobError):
+    """A request cannot be answered. `parameter` names the field that is at fault."""
+
+    def __init__(self, message: str, parameter: str) -> None:
+        super().__init__(message)
+        self.parameter = parameter
+
+
+class ContextExceeded(InvalidRequest):
+    """The prompt leaves no room for a response in the model's context."""
+
+
+@dataclass(frozen=True)
+class Sampling:
+    """How the next token is chosen. The defaults sample from the model's own distribution.
+
+    >>> Sampling(top_p=1.5)
+    Traceback (most recent call last):
+    coterie.llm.generation.request.InvalidRequest: `top_p` is 1.5. Set it between 0 and 1.
+    """
+
+    temperature: float = 1.0  # 0 chooses the most likely token
+    top_p: float = 1.0
+    top_k: int = 0  # 0 keeps all tokens
+    min_p: float = 0.0
+    presence_penalty: float = 0.0  # This and the next count only the response's tokens.
+    frequency_penalty: float = 0.0
+    repetition_penalty: float = 1.0  # This also counts the prompt's tokens.
+    logit_bias: tuple[tuple[int, float], ...] = ()  # pairs of a token and its bias
+    # Every request has a seed, so that another replica can continue it with the same tokens.
+    seed: int = field(default_factory=lambda: secrets.randbits(63))
+
+    def __post_init__(self) -> None:
+        for name, (low, high) in RANGES.items():
+            if not low <= (value := getattr(self, name)) <= high:
+                allowed = f"between {low} and {high}" if high < math.inf else f"to {low} or more"
+                raise InvalidRequest(f"`{name}` is {value}. Set it {allowed}.", name)
+        if not all(abs(bias) <= MAX_BIAS for _, bias in self.logit_bias):
+            raise InvalidRequest(
+                f"`logit_bias` has a value out of range. Use -{MAX_BIAS} to {MAX_BIAS}.",
+                "logit_bias",
+            )
+
+
+@dataclass(frozen=True)
+class Request:
+    """A tokenized prompt, and how to continue it."""
+
+    prompt: tuple[int, ...]
+    sampling: Sampling = field(default_factory=Sampling)
+    max_tokens: int | None = None  # None generates until the context is full
+    stop: tuple[str, ...] = ()
+    logprobs: int | None = None  # the number of alternatives to report with each token
+    generated: tuple[int, ...] = ()  # the tokens that the client has from an interrupted response
+    skip_special_tokens: bool = True
+    ignore_eos: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.prompt:
+            raise InvalidRequest(
+                "The prompt is empty. Send some text for the model to continue.", "prompt"
+            )
+        if self.max_tokens is not None and self.max_tokens <= len(self.generated):
+            raise InvalidRequest(
+                f"`max_tokens` is {self.max_tokens}. Set it to {len(self.generated) + 1} or more.",
+                "max_tokens",
+            )
+        if not all(self.stop):
+            raise InvalidRequest("`stop` has an empty string. Remove it.", "stop")
+        if self.logprobs is not None and not 0 <= self.logprobs <= MAX_LOGPROBS:
+            raise InvalidRequest(
+                f"`logprobs` is {self.logprobs}. Set it between 0 and {MAX_LOGPROBS}.", "logprobs"
+            )
+
+
+@dataclass(frozen=True)
+class Output:
+    """One generated token. The last output of a request has a `finish_reason`."""
+
+    token: int
+    text: str  # empty while a character is incomplete or the text could begin a stop string
+    finish_reason: FinishReason | None = None
+    logprob: float | None = None  # from the model's logits, before penalties and temperature
+    top_logprobs: tuple[tuple[int, float], ...] = ()  # the most likely token comes first
+    num_cached_tokens: int = 0  # the prompt tokens that were reused from the KV cache
+
+
+@dataclass(frozen=True)
+class Limits:
+    """The requests that a model can answer."""
+
+    context_tokens: int
+    vocabulary_size: int
+
+    def check(self, request: Request) -> None:
+        """Raise `InvalidRequest` if the model cannot answer the request."""
+        num_tokens = len(request.prompt) + len(request.generated)
+        if num_tokens >= self.context_tokens:
+            raise ContextExceeded(
+                f"The prompt has {num_tokens} tokens, but the model needs fewer than "
+                f"{self.context_tokens}. Shorten it.",
+                "prompt",
+            )
+        biased = [token for token, _ in request.sampling.logit_bias]
+        for name, tokens in ("prompt", request.prompt + request.generated), ("logit_bias", biased):
+            for token in tokens:
+                if not 0 <= token < self.vocabulary_size:
+                    raise InvalidRequest(
+                        f"`{name}` has the token {token}, which the model does not know. Use "
+                        f"tokens from 0 to {self.vocabulary_size - 1}.",
+                        name,
+                    )

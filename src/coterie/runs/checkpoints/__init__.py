@@ -1,0 +1,1 @@
+"""Writes and reads the checkpoints and best weights of a run."""

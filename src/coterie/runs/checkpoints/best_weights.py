@@ -1,0 +1,143 @@
+"""Keeps the best weights of a run in its folder, together with their metrics.
+
+    runs/<name>/best.safetensors            a run with one model
+    runs/<name>/best-<task>.safetensors     each separate task
+
+The metrics are stored in the file's metadata, so they survive restarts and copies of the file.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError, safe_open
+
+from coterie.config.best_metric import BestMetric
+from coterie.errors import CheckpointError
+from coterie.machine.atomic_file import atomic_write
+from coterie.runs.checkpoints.checkpoint import free_path, write_synced
+from coterie.runs.checkpoints.file_data import FileData
+
+BEST_FILE = "best.safetensors"
+_SCORE_KEY = "coterie.best"
+_EARLIER = "-earlier"  # marks weights that a different metric had selected
+
+
+@dataclass(frozen=True)
+class BestScore:
+    """The metrics of some weights, and the metric by which weights are compared."""
+
+    metric: str
+    value: float
+    is_lower_better: bool
+    metrics: Mapping[str, float]
+    num_steps: int
+    num_epochs: float
+
+    @classmethod
+    def of(
+        cls, metrics: Mapping[str, float], best: BestMetric, num_steps: int, num_epochs: float
+    ) -> BestScore:
+        """Create the score of an evaluation. If the metric is missing, it is never the best.
+
+        >>> BestScore.of({"accuracy": 0.9}, BestMetric(metric="accuracy"), 40, 2.0).value
+        0.9
+        """
+        value = metrics.get(best.metric, math.nan)
+        return cls(best.metric, value, best.is_lower_better, dict(metrics), num_steps, num_epochs)
+
+    def beats(self, other_value: float | None) -> bool:
+        """Return whether this score is better than another value, or there is no other.
+
+        >>> score = BestScore("test_loss", 0.3, True, {}, 1, 1.0)
+        >>> score.beats(0.4), score.beats(0.3), score.beats(None)
+        (True, False, True)
+        """
+        if not math.isfinite(self.value):
+            return False
+        if other_value is None or math.isnan(other_value):
+            return True
+        return self.value < other_value if self.is_lower_better else self.value > other_value
+
+    def to_metadata(self) -> dict[str, str]:
+        """Return the score as safetensors metadata."""
+        return {_SCORE_KEY: json.dumps(asdict(self))}
+
+
+def best_file(task: str = "") -> str:
+    """Return the name of the file of best weights. Each separate task has its own.
+
+    >>> best_file(), best_file("greek")
+    ('best.safetensors', 'best-greek.safetensors')
+    """
+    return f"best-{task}.safetensors" if task else BEST_FILE
+
+
+def read_score(path: Path) -> BestScore | None:
+    """Read the score of a weights file. Return None if the file or its score is missing."""
+    try:
+        with safe_open(path, framework="np") as file:
+            fields = json.loads((file.metadata() or {}).get(_SCORE_KEY, "null"))
+        return None if fields is None else BestScore(**fields)
+    except (OSError, SafetensorError, ValueError, TypeError):
+        return None
+
+
+def known_value(run: Path, best: BestMetric, task: str = "") -> float | None:
+    """Return the metric's value for the stored best weights, or None if there is none."""
+    score = read_score(run / best_file(task))
+    return None if score is None else score.metrics.get(best.metric)
+
+
+def all_scores(run: Path) -> dict[Path, BestScore]:
+    """Return the score of each file of best weights in a run folder."""
+    paths = (path for path in sorted(run.glob("best*.safetensors")) if _EARLIER not in path.stem)
+    return {path: score for path in paths if (score := read_score(path)) is not None}
+
+
+def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
+    """Write a file of best weights unless the run has better ones.
+
+    Returns:
+        The score if the file was written, and otherwise None.
+
+    Raises:
+        CheckpointError: If the disk fails or the data is damaged. The earlier file is kept.
+    """
+    path = run / name
+    try:
+        with atomic_write(path) as partial:
+            write_synced(partial, data)
+            if (score := read_score(partial)) is None:
+                raise CheckpointError(
+                    f"The new best weights for {path} are damaged. The earlier ones are kept."
+                )
+            earlier = read_score(path)
+            if earlier is not None and score.metric in earlier.metrics:
+                if not score.beats(earlier.metrics[score.metric]):
+                    partial.unlink()
+                    return None
+            elif path.exists():  # chosen by another metric, or the user's file: not comparable
+                path.rename(free_path(run / f"{path.stem}{_EARLIER}{path.suffix}"))
+    except OSError as error:
+        raise CheckpointError(
+            f"The best weights could not be written to {path}: {error.strerror or error}. "
+            "The earlier ones are kept. Check the disk."
+        ) from error
+    return score
+
+
+def event_fields(path: Path, score: BestScore) -> dict[str, Any]:
+    """Return the fields of the `best` event for a file."""
+    return {
+        "path": str(path),
+        "metric": score.metric,
+        "value": score.value,
+        "step": score.num_steps,
+        "epochs": score.num_epochs,
+    }

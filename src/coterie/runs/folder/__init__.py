@@ -1,0 +1,1 @@
+"""Finds, opens, locks and copies the folders of runs."""

@@ -1,0 +1,234 @@
+"""Opens the folder of a new or resumed run, and finds the checkpoint to resume from."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import Job, dump_job, load_job
+from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import SeparateSpec
+from coterie.config.yaml_io import read_mapping
+from coterie.errors import CheckpointError, CoterieError, JobError
+from coterie.machine.atomic_file import atomic_write
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.folder.backup_folder import release_backup
+from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
+from coterie.runs.folder.run_lock import check_unused, exclusive_use
+from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
+
+Count = Annotated[int, Field(ge=0)]
+Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
+
+# The keys of a table or image task that give the model's inputs and outputs their meaning.
+PREPROCESSING_KEYS = {
+    "label",
+    "label_mean",
+    "label_std",
+    "classes",
+    "columns",
+    "size",
+    "channels",
+    "mean",
+    "std",
+}
+
+
+class RunRefused(CoterieError):
+    """The job was refused before any training took place."""
+
+
+class ResumePoint(NamedTuple):
+    """The checkpoint that a run resumes from, and why a newer one was skipped."""
+
+    checkpoint_folder: Path
+    skipped_warning: str
+
+
+def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
+    """Return the checkpoint to resume from. Raise CheckpointError if it is unusable."""
+    if resume is None:
+        return None
+    check_unused(_folder_of_run(resume) or resume)
+    saved, skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
+    check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
+    if skipped_warning:
+        print(f"{WARNING_PREFIX}{skipped_warning}", file=sys.stderr)
+    if run_folder := _folder_of_run(resume):
+        _warn_of_ignored_changes(job, run_folder / "job.yaml")
+    return ResumePoint(saved.folder, skipped_warning)
+
+
+def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
+    """Warn about new hyperparameters, because PyTorch's `load_state_dict` overwrites them."""
+    try:
+        previous = read_mapping(previous_job_file, "job")
+    except JobError:
+        return
+    for key, current in (("optimizer", job.optimizer), ("scheduler", job.scheduler)):
+        before = previous.get(key)
+        if current and isinstance(before, dict) and before.get("with", {}) != current.kwargs:
+            print(
+                f"{WARNING_PREFIX}`{key}` has changed, but a resumed run keeps the learning rate "
+                "and other hyperparameters of its checkpoint. Start a new run to change them.",
+                file=sys.stderr,
+            )
+
+
+def _check_same_preprocessing(job: Job, previous_job_file: Path) -> None:
+    """Refuse a change under which the run's existing weights would give wrong predictions."""
+    if not isinstance(job.task, TableSpec | ImagesSpec):
+        return
+    try:
+        previous = type(job.task).model_validate(read_mapping(previous_job_file, "job").get("task"))
+    except (JobError, ValidationError):
+        return
+    before, after = (
+        spec.model_dump(include=PREPROCESSING_KEYS, exclude={"columns": {"__all__": {"other"}}})
+        for spec in (previous, job.task)
+    )
+    if changed := [key for key in after if after[key] != before[key]]:
+        raise JobError(
+            f"`task.{changed[0]}` cannot change when a run resumes, because its weights depend on "
+            f"it. Restore it from {previous_job_file}, or start a new run."
+        )
+
+
+@contextmanager
+def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]:
+    """Lock a new or resumed run folder, and write the job file into it.
+
+    If the job is refused, a new folder is removed unless it contains weights, and a resumed folder
+    gets its previous job file back.
+    """
+    resumed_folder = None if resume is None else _folder_of_run(resume)
+    if resumed_folder is not None:
+        _check_same_preprocessing(job, resumed_folder / "job.yaml")
+    with ExitStack() as stack:
+        try:
+            run_folder = resumed_folder or reserve_folder(runs, job.name)
+            stack.enter_context(exclusive_use(run_folder))
+            release_backup(run_folder)
+            job_file = run_folder / "job.yaml"
+            previous_job = job_file.read_text("utf-8") if job_file.exists() else None
+            write_job_file(run_folder, dump_job(job))
+        except OSError as error:
+            raise CoterieError(
+                f"Cannot write the run to {runs / job.name}: {error}. Make the folder writable, "
+                "or set --runs."
+            ) from error
+        try:
+            yield run_folder
+        except RunRefused as refusal:
+            # Keep the folder if the error message refers to a log in it.
+            if resumed_folder is None and str(run_folder) not in str(refusal):
+                stack.callback(_remove_new_folder, run_folder)
+            elif previous_job is not None:
+                write_job_file(run_folder, previous_job)
+            raise CoterieError(str(refusal)) from None
+
+
+def _remove_new_folder(run_folder: Path) -> None:
+    """Remove the files of a run that has no weights yet. Other files are kept."""
+    entries = list(run_folder.iterdir())
+    if any(entry.name == "checkpoints" or entry.suffix == ".safetensors" for entry in entries):
+        return
+    for entry in entries:
+        if OWN_FILES.fullmatch(entry.name) and entry.is_file() and not entry.is_symlink():
+            entry.unlink()
+    with suppress(OSError):  # the user has put something there
+        run_folder.rmdir()
+
+
+def _folder_of_run(resume: Path) -> Path | None:
+    """Return the run folder of a path that names a run or one of its checkpoints.
+
+    A checkpoint that was copied elsewhere gives None, so that the copy is never written to.
+    """
+    parent_folder = resume.absolute().parent
+    if parent_folder.name == "checkpoints":
+        return parent_folder.parent
+    return resume if (resume / "checkpoints").exists() else None
+
+
+def write_job_file(run_folder: Path, text: str) -> None:
+    """Replace the job file of a run. On a full disk, the previous one is kept."""
+    with atomic_write(run_folder / "job.yaml") as partial:
+        partial.write_text(text, "utf-8")
+
+
+class _RunMeta(BaseModel):
+    """The meta that a checkpoint needs for a resume. Later versions may add other keys."""
+
+    model_config = ConfigDict(strict=True)
+    round: Count
+
+
+class GroupRunMeta(_RunMeta):
+    """The meta of a run that trains one model."""
+
+    num_steps: Count
+    num_epochs: Count
+    num_train: Count
+    free: dict[Epoch, list[Annotated[list[Count], Field(min_length=2, max_length=2)]]]
+    in_parts: list[Count] = Field(default_factory=list)
+
+
+class SeparateRunMeta(_RunMeta):
+    """The meta of a run that trains separate tasks."""
+
+    steps: dict[str, Count]
+    elapsed_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+
+
+def check_run_meta(saved: LoadedCheckpoint, is_separate: bool) -> None:
+    """Raise CheckpointError if a run cannot be resumed from this checkpoint."""
+    expected = SeparateRunMeta if is_separate else GroupRunMeta
+    try:
+        expected.model_validate(saved.meta)
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ".".join(map(str, first["loc"]))
+        tasks = "separate tasks" if is_separate else "a job"
+        raise CheckpointError(
+            f"{saved.folder} is not a checkpoint of {tasks}: its meta is invalid at {where} "
+            f"({first['msg']}). Resume from a checkpoint that a run of this job has written."
+        ) from None
+
+
+def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
+    """Return the summary of a run that has reached this job's limits, or else None."""
+    if not (folder / EVENTS_FILE).is_file():
+        return None
+    last = {event["kind"]: event for event in StoredEvents(folder / EVENTS_FILE)}
+    start, end = last.get("run", {}), last.get("stopped", {})
+    if not end.get("ok") or end["seq"] < start.get("seq", 0):
+        return None
+    # The job file is replaced before a resumed run logs its start.
+    until = start.get("until") or load_job(folder / "job.yaml").until
+    return last.get("summary", {}) if until == job.until else None
+
+
+def prepare_folder(folder: Path) -> Path | None:
+    """Return the folder if it can be resumed. Otherwise, move it aside and return None."""
+    check_unused(folder)
+    if checkpoint.run_checkpoints(folder):
+        return folder
+    if folder.exists():
+        try:
+            aside = reserve_folder(folder.parent, f"{folder.name}-unsaved")
+            aside.rmdir()
+            folder.rename(aside)
+        except OSError as error:
+            raise JobError(
+                f"{folder} has no checkpoint and cannot be moved aside: {error.strerror}. Make "
+                f"{folder.parent} writable, or set --runs."
+            ) from None
+    return None

@@ -1,0 +1,162 @@
+"""Lets only one command at a time write to a run folder.
+
+The lock is held by every process that has its file open: the command and the coordinator that it
+starts. It is released when the last of them ends, even by a crash.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from coterie.errors import CoterieError
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.requests import drop_requests
+from coterie.runs.log.event_log import StoredEvents
+
+try:
+    import fcntl
+except ImportError:  # on Windows, a lock holds as long as its process ID exists
+    HAS_FILE_LOCKS = False
+else:
+    HAS_FILE_LOCKS = True
+
+LOCK_FILE = ".in-use"
+JOIN_KEY_FILE = "join.key"  # as transport.control.admission names it
+_descriptors: dict[Path, int] = {}  # the locks that this process holds
+
+
+@contextmanager
+def exclusive_use(run_folder: Path) -> Iterator[None]:
+    """Lock a run folder. Raise CoterieError if another command has locked it.
+
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as run, exclusive_use(Path(run)):
+    ...     os.listdir(run)
+    ['.in-use']
+    """
+    path = run_folder / LOCK_FILE
+    descriptor = _take(path, run_folder)
+    _descriptors[run_folder] = descriptor
+    drop_requests(run_folder)
+    try:
+        yield
+    finally:
+        del _descriptors[run_folder]
+        with suppress(OSError):
+            path.unlink(missing_ok=True)
+        os.close(descriptor)
+
+
+def descriptors_to_inherit(run_folder: Path) -> tuple[int, ...]:
+    """Return the file descriptors that a child needs to share the lock."""
+    is_held = run_folder in _descriptors and HAS_FILE_LOCKS
+    return (_descriptors[run_folder],) if is_held else ()
+
+
+def find_user(run_folder: Path) -> dict[str, Any] | None:
+    """Return the `pid`, `command` and `since_s` of the lock's holder, or None if it is free."""
+    path = run_folder / LOCK_FILE
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except OSError:
+        return None
+    try:
+        return None if _lock(descriptor, path, is_shared=True) else _read_user(path)
+    finally:
+        os.close(descriptor)
+
+
+def check_unused(run_folder: Path) -> None:
+    """Raise CoterieError if another command uses a run folder."""
+    if (user := find_user(run_folder)) is not None:
+        raise CoterieError(_in_use_text(run_folder, user))
+
+
+def _take(path: Path, run_folder: Path) -> int:
+    while True:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+        if not _lock(descriptor, path):
+            user = _read_user(path)
+            os.close(descriptor)
+            raise CoterieError(_in_use_text(run_folder, user))
+        if _is_same_file(descriptor, path):
+            break
+        os.close(descriptor)  # the command before has just removed it
+    own = {
+        "pid": os.getpid(),
+        "host": socket.gethostname(),
+        "since_s": time.time(),
+        "command": shlex.join([_program(), *sys.argv[1:]]),
+    }
+    os.truncate(path, 0)
+    os.write(descriptor, json.dumps(own).encode())
+    return descriptor
+
+
+def _program() -> str:
+    path = Path(sys.argv[0] or "python")
+    return "coterie" if path.name == "__main__.py" else path.name
+
+
+def _lock(descriptor: int, path: Path, is_shared: bool = False) -> bool:
+    """Try to take the lock with this descriptor, and return whether that succeeded."""
+    if not HAS_FILE_LOCKS:
+        user = _read_user(path)
+        return user.get("pid") in (None, os.getpid()) or not psutil.pid_exists(user["pid"])
+    try:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:  # a file system without locks
+        return True
+    return True
+
+
+def _is_same_file(descriptor: int, path: Path) -> bool:
+    try:
+        return os.path.samestat(os.fstat(descriptor), path.stat())
+    except OSError:
+        return False
+
+
+def _read_user(path: Path) -> dict[str, Any]:
+    try:
+        found = json.loads(path.read_text())
+    except (OSError, ValueError):  # the holder has not written it yet
+        return {}
+    return found if isinstance(found, dict) else {}
+
+
+def _in_use_text(run_folder: Path, user: dict[str, Any]) -> str:
+    """Describe who uses the folder, how to join that run, and how to stop it."""
+    since = time.strftime("%H:%M", time.localtime(user.get("since_s", time.time())))
+    command, pid = user.get("command", "another command"), user.get("pid", "unknown")
+    place = "" if user.get("host") in (None, socket.gethostname()) else f" on {user['host']}"
+    text = f"{run_folder} is in use by `{command}` (process {pid}{place}, since {since})."
+    if endpoint := _endpoint(run_folder):
+        key = run_folder / JOIN_KEY_FILE
+        text += f" To join that run, use `coterie join {endpoint} --key {key}`."
+    return f"{text} To save and stop it, use `kill {pid}`, and then try again."
+
+
+def _endpoint(run_folder: Path) -> str:
+    """Return the address at which agents can join the run, or "" if they cannot."""
+    if not (run_folder / JOIN_KEY_FILE).exists():
+        return ""
+    try:
+        events = StoredEvents(run_folder / EVENTS_FILE)
+        endpoints = [str(event["endpoint"]) for event in events if event.get("endpoint")]
+    except CoterieError:
+        return ""
+    return endpoints[-1] if endpoints else ""

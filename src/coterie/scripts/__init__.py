@@ -1,0 +1,1 @@
+"""Runs users' own training scripts, as real ranks or with shared batches."""

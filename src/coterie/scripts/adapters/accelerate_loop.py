@@ -1,0 +1,250 @@
+"""Feeds a hand-written Accelerate loop with this agent's part of each batch.
+
+The loop runs once for every batch on every agent, so that its counters stay right. Where the agent
+has no part, it gets the whole batch or filler, and the backward pass is left out.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+from collections.abc import Callable, Iterator, Sized
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import IterableDataset, SequentialSampler
+
+from coterie.scripts.adapters.accelerate_training import (
+    NO_BATCH_ERROR,
+    AcceleratedTraining,
+    AcceleratorUse,
+    unwrap_optimizer,
+)
+from coterie.scripts.adapters.ddp_call_sites import locate
+from coterie.scripts.adapters.model_loss import ModelLoss
+from coterie.scripts.adapters.patching import RealRanksNeeded
+from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.adapters.script_batches import Items, ScriptBatches
+from coterie.scripts.adapters.step_gradient import Part
+from coterie.scripts.adapters.unsupported import script_frames
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.proxies import gradient_versions
+from coterie.scripts.user_loop.schedules import find_schedulers
+from coterie.tasks.datasets.samples import to_device
+
+REPEAT_WARNING = (
+    "A step was interrupted, so the script's loop receives its batches a second time. A counter "
+    "that does not check accelerator.sync_gradients counts that step twice."
+)
+
+
+def training_loader(loaders: list[Any]) -> Any:
+    """Return the largest shuffled loader, or else the largest one."""
+
+    def priority(loader: Any) -> tuple[bool, float]:
+        sampler = getattr(loader.batch_sampler, "sampler", None)
+        size = len(loader.dataset) if isinstance(loader.dataset, Sized) else float("inf")
+        return not isinstance(sampler, SequentialSampler), size
+
+    return max(loaders, key=priority)
+
+
+def num_skipped_batches(loader: Any, original: Any) -> int | None:
+    """Return how many batches of `original` a loader skips, or None if it is another loader."""
+    if loader is original:
+        return 0
+    if isinstance(loader.dataset, IterableDataset) and loader.dataset is original.dataset:
+        return int(loader.skip_batches)
+    if getattr(loader.batch_sampler, "batch_sampler", ()) is original.batch_sampler:
+        return int(loader.batch_sampler.skip_batches)
+    return None
+
+
+class AccelerateLoop(AcceleratedTraining):
+    """The training of a script that iterates over a prepared DataLoader itself."""
+
+    framework = "Accelerate"
+
+    def __init__(self, me: GroupAgent, use: AcceleratorUse, loader: Any) -> None:
+        super().__init__(me, use.accelerator)
+        if len(use.optimizers) > 1:
+            raise real_ranks_needed("shared/optimizers")
+        if loader.use_stateful_dataloader:
+            raise real_ranks_needed("shared/stateful-loader")
+        self._use, self.loader = use, loader
+        self._groups: list[list[Items]] = []  # the batches of the open step, as they were added
+        self._repeated: list[list[Items]] = []  # those of an interrupted step that are still due
+        self._before_repeat: tuple[Any, list[Any]] | None = None
+        self._zeroed: list[Tensor] = []  # parameters whose gradients are placeholders
+        self._num_due = 0  # batches until the next optimizer step
+        self._is_trained = self._trains_in_train_mode = False
+        self.has_partial_batches = False  # since the script last iterated over another loader
+        self._saved_buffers: list[tuple[Tensor, Tensor]] = []
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether the script has switched the model to evaluation mode since it last trained."""
+        return self._trains_in_train_mode and not any(m.training for m in self._use.models)
+
+    def epoch(self, loader: Any, num_skipped: int) -> Iterator[Any]:
+        """Yield this agent's part of each batch, in place of the prepared loader."""
+        loader.begin()
+        loader.remainder = -1  # no batch is padded, so `gather_for_metrics` must not cut one
+        try:
+            loader.set_epoch(loader.iteration)
+            self._begin_epoch(num_skipped)
+            if self.me.should_stop and not self.steps.is_catching_up:
+                # Scripts often print the last loss, or divide by the number of batches.
+                yield from self._give(loader, [Part(b, ()) for b in self.steps.batches.peek(1)])
+            while group := self._next_group():
+                yield from self._give(loader, self.steps.divide(group))
+            loader.iteration += 1
+        finally:
+            loader.end()
+
+    def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
+        self._is_trained = True
+        self._trains_in_train_mode = any(model.training for model in self._use.models)
+        for buffer, saved in self._saved_buffers:
+            buffer.data.copy_(saved)
+        self._model_loss.check(loss)
+        self._drop_placeholders()
+        super().backward(loss, run)
+        if self.part and not self.part.own and not self.steps.loop.gradients():
+            # The script may read or edit gradients, although filler has no backward pass.
+            self._zeroed = [p for p in self.steps.loop.model.parameters() if p.requires_grad]
+            for parameter in self._zeroed:
+                parameter.grad = torch.zeros_like(parameter)
+        self._run_backward = run
+        self._versions = gradient_versions(self.steps.loop.model.parameters())
+
+    def _drop_placeholders(self) -> None:
+        while self._zeroed:
+            self._zeroed.pop().grad = None
+
+    def step(self) -> None:
+        if not self.steps.is_open:
+            if self.me.should_stop:
+                return
+            raise RealRanksNeeded(NO_BATCH_ERROR)
+        if self._num_due:
+            raise real_ranks_needed("shared/loop", "it steps before all accumulated batches")
+        groups, self._groups = self._groups, []
+        if self._model_loss.is_usable:  # unless the script edits gradients
+            versions = gradient_versions(self.steps.loop.model.parameters())
+            self._model_loss.is_usable = self._is_trained and versions == self._versions
+            self.steps.loop.edits.compare()
+            self._model_loss.is_usable &= not self.steps.loop.edits.has_edits
+        self._drop_placeholders()
+        self.steps.can_repeat = self._model_loss.is_usable
+        while not (is_taken := self.submit()) and self._model_loss.is_usable:
+            self._compute_again(groups)
+        if not is_taken:
+            self.me.warn(REPEAT_WARNING)
+            self._repeated = groups + self._repeated
+            schedules = copy.deepcopy([each.state_dict() for each in self.steps.stateful])
+            self._before_repeat = self.steps.rates(), schedules
+            self.accelerator.sync_gradients = False
+
+    def _compute_again(self, groups: list[list[Items]]) -> None:
+        """Compute an interrupted step without the script, whose counters then stay right."""
+        with self.steps.loop.keeping_clips():
+            self.steps.begin_step()
+            for group in groups:
+                for part in self.steps.divide(group):
+                    if part.own or part.is_mirrored:
+                        self.steps.watch(
+                            part, data := to_device(part.data, self.accelerator.device)
+                        )
+                        loss = self._model_loss.compute(data)
+                        self.steps.backward(part, loss, self._run_backward)
+
+    def _begin_epoch(self, num_skipped: int) -> None:
+        if self.has_begun:
+            if self.steps.is_open and not self._is_trained:  # the script only looked at a batch
+                self.steps.cancel_step()
+                self._groups = []
+            self.steps.begin_epoch(num_skipped)
+            return
+        (optimizer,), first_step = self._use.optimizers, self._use.first_step
+        batches = ScriptBatches(self.loader)
+        batches.begin_epoch(first_step, num_skipped)
+        trained = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        models = [m for m in self._use.models if any(id(p) in trained for p in m.parameters())]
+        if not models:
+            raise RealRanksNeeded(NO_BATCH_ERROR)
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
+        accumulate = self.accelerator.gradient_accumulation_steps
+        self.join(model, optimizer, batches, accumulate, first_step)
+        self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
+        self._model_loss = ModelLoss(model)
+        self.steps.stateful += self._use.registered
+
+    def _next_group(self) -> list[Items]:
+        """Return the batches up to the next optimizer step, or none at the end of the epoch."""
+        steps, accumulate = self.steps, self.accelerator.gradient_accumulation_steps
+        if self._before_repeat is not None:
+            (rates, schedules), self._before_repeat = self._before_repeat, None
+            steps.load_rates(rates)
+            for scheduler, state in zip(steps.stateful, schedules, strict=True):
+                scheduler.load_state_dict(state)
+        if not (self._repeated or steps.batches.peek(1)):
+            return []
+        if not steps.is_open and not steps.begin_step():
+            return []
+        self.accelerator.sync_gradients = True  # until `accumulate` decides otherwise
+        num = accumulate - self.accelerator.step % accumulate
+        self._groups.append(self._repeated.pop(0) if self._repeated else steps.batches.take(num))
+        return self._groups[-1]
+
+    def _give(self, loader: Any, parts: list[Part]) -> Iterator[Any]:
+        is_last_group = not self._repeated and not self.steps.batches.peek(1)
+        device = getattr(loader, "device", self.accelerator.device)
+        for number, part in enumerate(parts, 1):
+            self.part, self._num_due, self._is_trained = part, len(parts) - number, False
+            loader.end_of_dataloader = is_last_group and not self._num_due
+            is_partial = len(part.own) < len(part.batch) and not part.is_mirrored
+            self.has_partial_batches |= is_partial and self.steps.is_open
+            data, self._saved_buffers = part.data, []
+            if not (part.own or part.is_mirrored):
+                data = self.steps.filler(part.batch)
+                if self.steps.has_batch_norm or self.steps.loop.mirrors:
+                    self._saved_buffers = [(b, b.clone()) for b in self.steps.loop.model.buffers()]
+            data = copy.copy(data) if device is None else to_device(copy.copy(data), device)
+            self._model_loss.watch(data)
+            self.steps.watch(part, data)
+            try:
+                yield data
+            finally:
+                self._model_loss.stop()
+            if not self._is_trained and not self.me.should_stop:
+                raise real_ranks_needed("shared/loop", "it skips or prefetches a batch")
+
+
+def _is_peeking() -> bool:
+    """Return whether the script looks at one batch, and so may still load a checkpoint."""
+    if (frame := next(script_frames(), None)) is None:
+        return False
+    function, statement = locate((frame.f_code.co_filename, frame.f_lineno))
+    loops = (each for each in ast.walk(function) if isinstance(each, ast.For | ast.While))
+    if statement is None or any(statement in ast.walk(loop) for loop in loops):
+        return False
+    return "next(iter(" in ast.unparse(statement)
+
+
+def iterate(me: GroupAgent, use: AcceleratorUse, loader: Any) -> Iterator[Any] | None:
+    """Return an epoch over a prepared loader, or None if the script does not train on it now."""
+    training = use.training
+    if not (torch.is_grad_enabled() and use.optimizers and use.loaders):
+        return None
+    if training is None and not _is_peeking():
+        original = training_loader(use.loaders)
+    elif isinstance(training, AccelerateLoop) and not training.is_evaluating:
+        original = training.loader
+    else:
+        return None
+    if (num_skipped := num_skipped_batches(loader, original)) is None:
+        return None
+    use.training = training = training or AccelerateLoop(me, use, original)
+    return training.epoch(loader, num_skipped)

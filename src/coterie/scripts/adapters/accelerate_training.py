@@ -1,0 +1,144 @@
+"""What Trainer and hand-written Accelerate loops have in common: an `Accelerator` that steps."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coterie.errors import JobError
+from coterie.scripts.adapters.patching import Library, RealRanksNeeded, announce_batch_size
+from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.adapters.script_batches import ScriptBatches
+from coterie.scripts.adapters.shared_steps import SharedSteps
+from coterie.scripts.adapters.step_gradient import Part
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.training.optimizer_state import needs_closure
+
+ACCELERATE = Library("accelerate", (1, 10))
+NO_BATCH_ERROR = (
+    "The script trains with a model or on batches other than the model and the training DataLoader "
+    "that it passed to accelerator.prepare, which shared batches do not support."
+)
+
+
+class AcceleratedTraining(ABC):
+    """Takes the backward passes and optimizer steps of an `Accelerator`."""
+
+    framework: str
+    steps: SharedSteps  # once training has begun
+
+    def __init__(self, me: GroupAgent, accelerator: Any) -> None:
+        ACCELERATE.require_supported()
+        if me.things is not None:
+            raise real_ranks_needed("shared/second-training")
+        self.me, self.accelerator = me, accelerator
+        self.has_begun = False
+        self.part: Part | None = None  # that the next backward pass belongs to
+        self.own_norms: list[Tensor] = []  # that clipping has returned to the script in this step
+
+    def join(
+        self, model: nn.Module, optimizer: Any, batches: ScriptBatches, accumulate: int, step: int
+    ) -> None:
+        """Join the run at a step of the framework."""
+        inner = unwrap_optimizer(optimizer)
+        if needs_closure(inner) or callable(getattr(inner, "train", None)):
+            raise real_ranks_needed("shared/optimizer", type(inner).__name__)
+        if len({p.device for p in model.parameters()}) > 1:
+            raise real_ranks_needed("shared/sharding", "a model on several devices")
+        if not batches.peek(1):
+            raise JobError("The training DataLoader has no batches. Add data, or unset drop_last.")
+        self.steps = SharedSteps(self.me, model, inner, batches, accumulate, step)
+        self.has_begun = True
+        announce_batch_size(self.me, self.framework, batches.batch_size, accumulate)
+        if self.accelerator.scaler is not None:  # an agent may step before its first backward pass
+            self.accelerator.scaler.scale(torch.zeros((), device=self.accelerator.device))
+
+    def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
+        """Handle `accelerator.backward`."""
+        if self.part is None:
+            raise RealRanksNeeded(NO_BATCH_ERROR)
+        self.steps.backward(self.part, loss, run)
+
+    @abstractmethod
+    def step(self) -> None:
+        """Handle `optimizer.step` after the last batch of a step."""
+
+    def submit(self) -> bool:
+        """Take the step with all agents. Return False if it has to be computed again."""
+        self.part = None
+        self.steps.gradient.loss /= self.accelerator.gradient_accumulation_steps
+        if not self.steps.end_step(is_finite=self._unscale()):
+            return False
+        if (norm := self.steps.loop.gradient_norm) is not None:
+            for own_norm in self.own_norms:
+                own_norm.copy_(norm)
+        self.own_norms = []
+        return True
+
+    def _unscale(self) -> bool:
+        """Undo the loss scaling of half precision, and return False after an overflow."""
+        scaler = self.accelerator.scaler
+        if scaler is None or not scaler.is_enabled():
+            return True
+        with suppress(RuntimeError):  # clipping has done it already
+            scaler.unscale_(self.steps.loop.optimizer)
+        scale = scaler.get_scale()
+        scaler.update(None if self.steps.loop.gradients() else scale)
+        return bool(scaler.get_scale() >= scale)
+
+
+class AcceleratorUse:
+    """What a script has passed to its `Accelerator`, and its training once that has begun."""
+
+    def __init__(self) -> None:
+        self.accelerator: Any = None  # that has prepared an optimizer
+        self.models: list[nn.Module] = []
+        self.optimizers: list[Optimizer] = []
+        self.loaders: list[Any] = []
+        self.registered: list[Any] = []  # for checkpoints
+        self.first_step = 0  # of a checkpoint that the script has loaded
+        self.training: AcceleratedTraining | None = None
+        self.tracker_calls: list[Callable[[], object]] = []  # that wait for the first agent
+
+    @property
+    def steps(self) -> SharedSteps | None:
+        """The steps that the agents share, once training has begun."""
+        return self.training.steps if self.training and self.training.has_begun else None
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this process logs and saves. Before training, each one prepares for that."""
+        if self.steps is not None:
+            return self.steps.is_first
+        flag = _EarlyFlag(True)
+        flag.use = self
+        return cast(bool, flag)
+
+
+class _EarlyFlag(int):
+    """An `is_main_process` that a script may store. In training, it is true on one agent only."""
+
+    use: AcceleratorUse
+
+    def __bool__(self) -> bool:
+        return self.use.steps is None or self.use.steps.is_first
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, (bool(self),)  # so that checkpoints load without Coterie
+
+
+def unwrap_optimizer(optimizer: Any) -> Optimizer:
+    """Return the optimizer inside Accelerate's wrappers."""
+    while type(optimizer).__name__ == "AcceleratedOptimizer":
+        optimizer = optimizer.optimizer
+    inner: Optimizer = optimizer
+    return inner

@@ -1,0 +1,66 @@
+"""Installs the adapters before a script starts. Each one loads when its library is imported."""
+
+from __future__ import annotations
+
+import functools
+import pkgutil
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from types import ModuleType
+
+from coterie.machine.import_hooks import after_import
+from coterie.scripts.adapters import ddp, launcher, unsupported
+from coterie.scripts.adapters.patching import AdaptedScript, current_script
+from coterie.scripts.adapters.script_sources import may_call_join
+from coterie.scripts.user_loop.api import current_agent
+from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
+
+# Each entry names a library's module, and the function in this package that patches it.
+PATCHES: tuple[tuple[str, str], ...] = (
+    ("accelerate", "accelerate:patch"),
+    ("transformers.training_args", "trainer:patch_arguments"),
+    ("transformers.trainer", "trainer:patch"),
+    ("lightning.pytorch", "lightning:patch"),
+    ("pytorch_lightning", "lightning:patch"),
+)
+
+
+@contextmanager
+def adapters_installed(
+    me: GroupAgent, path: Path, context: ScriptContext
+) -> Iterator[AdaptedScript]:
+    """Connect this thread's script to `me`, through `coterie.join()` or through an adapter."""
+    watch_imports()
+    script = AdaptedScript(me, context)
+    script.has_asked_for_rank = script.launcher == "python"
+    # A script may train alone before it joins, even with a framework.
+    script.has_joined = not script.has_ranks and may_call_join(path)
+    remedy = ddp.NO_LOOP_REMEDY if script.has_ranks else unsupported.JOIN_REMEDY
+    script_token, agent_token = current_script.set(script), current_agent.set(script.join)
+    try:
+        with (
+            launcher.watching_for_ranks(script),
+            ddp.as_rank_zero(script) if script.has_ranks else nullcontext(),
+            nullcontext()
+            if script.has_joined
+            else unsupported.refusing_unshared_steps(script, remedy),
+        ):
+            yield script
+    finally:
+        current_agent.reset(agent_token)
+        current_script.reset(script_token)
+
+
+@functools.cache
+def watch_imports() -> None:
+    """Patch each supported library as soon as it is imported."""
+    for module, function in PATCHES:
+        after_import(module, functools.partial(_patch, function))
+    for module in unsupported.ENTRY_POINTS:
+        after_import(module, unsupported.patch)
+    launcher.patch()
+
+
+def _patch(function: str, module: ModuleType) -> None:
+    pkgutil.resolve_name(f"coterie.scripts.adapters.{function}")(module)

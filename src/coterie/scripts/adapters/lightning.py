@@ -1,0 +1,146 @@
+"""Runs Lightning's `Trainer.fit` on several agents, with `lightning` or `pytorch_lightning`.
+
+Each agent has a Trainer for a single device, whose strategy shares the batches and the steps.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+from coterie.scripts.adapters.lightning_fit import LightningFit
+from coterie.scripts.adapters.lightning_internals import (
+    keep_csv_rows,
+    keeping_total,
+    prepare_data_in_turns,
+)
+from coterie.scripts.adapters.lightning_strategy import FitHooks, SharedStrategy, TrainingLoader
+from coterie.scripts.adapters.patching import AdaptedScript, Library
+from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.user_loop.group_agent import GroupAgent
+
+Original = Callable[..., Any]
+DEVICES_WARNING = (
+    "The Trainer requests several devices. With shared batches, each agent uses one device, and "
+    "the DataLoader's batch size is the global one. With --script-mode real-ranks, each device has "
+    "its own batch, as under torchrun."
+)
+SYNC_NORM_PROBLEM = (
+    "With sync_batchnorm=True, BatchNorm still uses only the samples of each agent under Lightning."
+)
+_REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDeviceStrategy")
+
+
+def patch(package: ModuleType) -> None:
+    """Patch `lightning.pytorch` or `pytorch_lightning`."""
+    library = Library(package.__name__.partition(".")[0], (2, 2))
+
+    def find(module: str, name: str) -> Any:
+        found = importlib.import_module(f"{package.__name__}.{module}")
+        return getattr(found, name, found)  # `require_supported` reports what is missing
+
+    library.patch(package.Trainer, "__init__", functools.partial(_create, package, library))
+    library.patch(package.Trainer, "train_dataloader", _own_loader)
+    library.patch(package.LightningModule, "log", _log)
+    library.patch(package.LightningModule, "lr_scheduler_step", _step_scheduler)
+    library.patch(package.callbacks.ModelCheckpoint, "format_checkpoint_name", _checkpoint_name)
+    csv_writer = find("loggers.csv_logs", "ExperimentWriter")
+    library.patch(csv_writer, "_check_log_dir_exists", _open_csv)
+    data = find("trainer.connectors.data_connector", "_DataConnector")
+    library.patch(data, "prepare_data", lambda _, run, own: prepare_data_in_turns(run, own))
+    library.patch(find("loops", "_TrainingEpochLoop"), "on_advance_end", _check_stop)
+    library.patch(find("loops", "_FitLoop"), "on_advance_end", _check_stop)
+    # Lightning would end the script, and so the run, when one agent is preempted.
+    signals = find("trainer.connectors.signal_connector", "_SignalConnector")
+    library.patch(signals, "register_signal_handlers", lambda *_: None)
+
+
+def _create(
+    package: Any,
+    library: Library,
+    script: AdaptedScript,
+    create: Original,
+    trainer: Any,
+    **options: Any,
+) -> None:
+    library.require_supported()
+    fit, me = script.state(LightningFit), script.me
+    create(trainer, **_for_one_device(package, me, options))
+    kind = type(trainer.strategy)
+    trainer.strategy.__class__ = type(kind.__name__, (SharedStrategy, kind), {"fit": fit})
+    trainer.callbacks.insert(0, type("FitHooks", (FitHooks, package.Callback), {"fit": fit})())
+    fit.attach(me, package, trainer)
+
+
+def _for_one_device(package: Any, me: GroupAgent, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a Trainer that starts no processes and ignores the cluster."""
+    strategy, devices = options.get("strategy", "auto"), options.get("devices", "auto")
+    name = strategy if isinstance(strategy, str) else type(strategy).__name__
+    if not name.startswith(_REPLACED_STRATEGIES):
+        raise real_ranks_needed("shared/sharding", f"`Trainer(strategy={name})`")
+    is_single = len(devices) == 1 if isinstance(devices, list) else devices in ("auto", "1", 1)
+    if not is_single or options.get("num_nodes", 1) > 1:
+        me.warn(DEVICES_WARNING)
+    if options.get("sync_batchnorm"):
+        me.report_inexact(SYNC_NORM_PROBLEM)
+    environments = sys.modules[package.plugins.ClusterEnvironment.__module__.rpartition(".")[0]]
+    given = options.get("plugins") or []
+    plugins = given if isinstance(given, list | tuple) else [given]
+    plugins = [each for each in plugins if not isinstance(each, environments.ClusterEnvironment)]
+    plugins.append(environments.LightningEnvironment())
+    return {**options, "strategy": "auto", "devices": 1, "num_nodes": 1, "plugins": plugins}
+
+
+def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
+    """Return the script's loader, so that a hook can read it without beginning an epoch."""
+    loader = get(trainer)
+    return loader.original if isinstance(loader, TrainingLoader) else loader
+
+
+def _log(
+    script: AdaptedScript,
+    log: Original,
+    module: Any,
+    name: str,
+    value: Any,
+    *args: Any,
+    **options: Any,
+) -> None:
+    """Keep repeated steps and filler batches out of the metrics of an epoch."""
+    fit = script.state(LightningFit)
+    if fit.is_repeating:
+        return
+    if fit.is_counted or not fit.trainer.training:
+        log(module, name, value, *args, **options)
+        return
+    with keeping_total(fit.trainer, name):
+        log(module, name, value, *args, **options | {"batch_size": 0})
+
+
+def _step_scheduler(
+    script: AdaptedScript, step: Original, module: Any, scheduler: Any, metric: Any
+) -> None:
+    fit = script.state(LightningFit)
+    step(module, scheduler, None if metric is None else fit.agree("plateau", float(metric)))
+
+
+def _checkpoint_name(script: AdaptedScript, name_of: Original, *args: Any, **options: Any) -> str:
+    """Use the first agent's file name, which may contain a metric."""
+    folder, name = os.path.split(name_of(*args, **options))
+    return str(os.path.join(folder, script.state(LightningFit).agree("file name", name)))
+
+
+def _check_stop(script: AdaptedScript, finish: Original, *args: Any) -> None:
+    """Enclose the end of a batch or an epoch, since no public hook runs after all others."""
+    script.state(LightningFit).agree_on_stop()
+    finish(*args)
+    script.state(LightningFit).agree_on_stop()
+
+
+def _open_csv(script: AdaptedScript, clear: Original, writer: Any) -> None:
+    (keep_csv_rows if script.state(LightningFit).has_begun else clear)(writer)

@@ -1,0 +1,272 @@
+"""Supplies one call of Lightning's `Trainer.fit` with this agent's part of each step."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import torch
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from coterie.scripts.adapters.lightning_internals import (
+    clear_epoch_sums,
+    keeping_buffers,
+    keeping_metrics,
+    share_log_version,
+    transfer_batch,
+)
+from coterie.scripts.adapters.lightning_progress import FitProgress, Numbers
+from coterie.scripts.adapters.patching import announce_batch_size
+from coterie.scripts.adapters.script_batches import ScriptBatches
+from coterie.scripts.adapters.shared_steps import SharedSteps
+from coterie.scripts.adapters.step_gradient import Part
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.proxies import OptimizerProxy
+
+T = TypeVar("T")
+Closure = Callable[[], Any]
+_BATCH_HOOKS = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+_STARTER_KEY = "lightning starter"
+
+
+class _GradientOnly(OptimizerProxy):
+    """Lets Lightning compute, unscale and clip a gradient, but leaves the step to the worker."""
+
+    has_stepped = False  # a gradient scaler leaves out the step after an overflow
+
+    def step(self, closure: Closure | None = None) -> Any:
+        self.has_stepped = True
+        return closure() if closure else None
+
+
+class LightningFit:
+    """The training of a Lightning script.
+
+    An agent without samples of a batch receives the whole batch or filler, so that every hook runs
+    on every agent. Each agent's metrics cover all batches until the first step of an epoch that is
+    not mirrored. From then on they cover its own samples, and are added up after the epoch.
+    """
+
+    me: GroupAgent
+    trainer: Any
+    steps: SharedSteps
+
+    def __init__(self) -> None:
+        self.has_begun = self.is_repeating = self._is_starter = False
+        self.part: Part | None = None  # of the current batch
+        self.own_files: set[str] = set()  # checkpoints that the first agent wrote elsewhere
+        self.epoch_groups: set[int] = set()  # the versions of the groups that trained this epoch
+        self.num_mirrored: int | None = 0  # steps of this epoch, or None after any other step
+        self._parts: list[Part] = []
+        self._arguments: list[tuple[Any, ...]] = []  # of `training_step`, besides the batch
+        self._filler_output: Any = None
+        self._missed_data: Any = None  # stands for all batches of an epoch that were missed
+        self._loader: DataLoader[Any] | None = None
+        self._step_numbers: Numbers = []  # before the first `training_step` of this step
+        self.may_stop_alone = False  # whether the script sets `trainer.should_stop` itself
+        self._num_trainers = 0
+        self._began_behind = False  # whether the others have already passed this step's batches
+
+    def attach(self, me: GroupAgent, package: Any, trainer: Any) -> None:
+        """Agree on the log folder of a new Trainer, and on the agent that sets it up."""
+        self.me, self._package = me, package
+        if not self.has_begun:
+            for at, logger in enumerate(trainer.loggers):
+                share_log_version(logger, partial(me.agree_on, f"logger {self._num_trainers}.{at}"))
+            token = uuid.uuid4().hex  # a restarted agent must not set up the folder again
+            self._is_starter |= me.is_first and me.agree_on(_STARTER_KEY, token) == token
+        self._num_trainers += 1
+        self.update_rank()
+
+    # -- common decisions -------------------------------------------------------------------------
+
+    @property
+    def is_current(self) -> bool:
+        """Whether training has begun, and the script has reached the step of the other agents."""
+        return self.has_begun and not self.steps.is_catching_up
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this agent logs and saves."""
+        return (self.is_current and self.steps.is_first) if self.has_begun else self._is_starter
+
+    def update_rank(self) -> None:
+        """Tell `rank_zero_only`, and thus the loggers, whether this is the first agent."""
+        self._package.utilities.rank_zero_only.rank = int(not self.is_first)
+
+    def agree(self, topic: str, value: T) -> T:
+        """Return the first agent's value."""
+        return self.steps.agree(topic, value) if self.is_current else value
+
+    def collect(self, topic: str, value: T) -> list[T]:
+        """Return the values of all agents."""
+        is_apart = not self.is_current or (self._began_behind and self.steps.is_open)
+        return [value] if is_apart else self.steps.collect(topic, value)
+
+    def agree_on_stop(self) -> None:
+        """Stop all agents if one has set `trainer.should_stop`, unless it is in a missed step."""
+        if self.has_begun and not self.is_current:
+            self.trainer.should_stop = False
+        elif self.may_stop_alone:
+            self.trainer.should_stop = any(self.collect("stop", bool(self.trainer.should_stop)))
+
+    # -- batches ----------------------------------------------------------------------------------
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether the current batch belongs in this agent's metrics of the epoch."""
+        if self.part is None or self.part.own:
+            return True
+        return self.part.is_mirrored and self.num_mirrored is not None
+
+    def _count_step(self) -> None:
+        if self.steps.share is None or self.num_mirrored is None:
+            return
+        if self.num_mirrored and not (self.steps.mirrors or self.is_first):
+            clear_epoch_sums(self.trainer)  # The first agent has counted the same batches.
+        self.num_mirrored = self.num_mirrored + 1 if self.steps.mirrors else None
+
+    def epoch(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Yield this agent's part of each batch."""
+        self._begin_epoch(loader)
+        trainer, batches, num_taken = self.trainer, self.steps.batches, 0
+        while batches.peek(1) and self._begin_step(num_taken):
+            # A script that has loaded a checkpoint from within this epoch is at an earlier batch.
+            batches.take(max(0, self._progress.num_taken - num_taken))
+            index, size = trainer.fit_loop.batch_idx + 1, trainer.accumulate_grad_batches
+            num = min(size - index % size, trainer.num_training_batches - index)
+            self._parts, self._arguments = self.steps.divide(batches.take(num)), []
+            num_taken = self._progress.num_taken + num
+            for part in self._parts:
+                yield self._enter(part)
+
+    def _enter(self, part: Part) -> Any:
+        """Make a part the current one, and return its data or filler."""
+        self.part = part
+        if self._edits_batches:
+            self.steps.watch(part, part.data)
+        return part.data if part.own or part.is_mirrored else self._filler(part)
+
+    def _filler(self, part: Part) -> Any:
+        if self.is_current or self._edits_batches or self._missed_data is None:
+            self._missed_data = self.steps.filler(part.batch)
+        return self._missed_data
+
+    @cached_property
+    def _edits_batches(self) -> bool:
+        """Whether hooks may change a batch before `training_step`, for example to mix samples."""
+        owners = filter(None, (self.trainer.lightning_module, self.trainer.datamodule))
+        base = self._package.core.hooks.DataHooks
+        return any(
+            getattr(type(owner), hook) is not getattr(base, hook)
+            for owner in owners
+            for hook in _BATCH_HOOKS
+        )
+
+    def _begin_epoch(self, loader: DataLoader[Any]) -> None:
+        self._filler_output, self._missed_data, self.num_mirrored = None, None, 0
+        if not self.has_begun:
+            self._join(loader)
+        else:
+            if loader is not self._loader:
+                with self.steps.batches.plain_random():
+                    self.steps.batches = ScriptBatches(loader)
+            self.steps.begin_epoch()
+        self._loader = loader
+
+    def _join(self, loader: DataLoader[Any]) -> None:
+        trainer, batches = self.trainer, ScriptBatches(loader)
+        step, accumulate = trainer.global_step, trainer.accumulate_grad_batches
+        batches.begin_epoch(step)
+        model, (optimizer,) = trainer.lightning_module, trainer.optimizers
+        self.steps = SharedSteps(self.me, model, optimizer, batches, accumulate, step)
+        self._progress, self.has_begun = FitProgress(trainer), True
+        self.steps.stateful.append(self._progress)
+        announce_batch_size(self.me, "Lightning", batches.batch_size, accumulate)
+        self.steps.loop.start_worker(self.me.start_worker)
+        if self.is_first:
+            self.me.agree_on(_STARTER_KEY, "")
+
+    def _begin_step(self, num_taken: int) -> bool:
+        self._progress.begin_step(num_taken)
+        self._began_behind = self.steps.is_behind
+        is_open = self.steps.begin_step()
+        self._follow_run()
+        self._count_step()
+        return is_open
+
+    def _follow_run(self) -> None:
+        self.update_rank()
+        if self.steps.is_catching_up:
+            self._progress.hold_weights()
+        elif self.me.should_stop:
+            loop, self.trainer.should_stop = self.trainer.fit_loop, True
+            loop.min_epochs = loop.epoch_loop.min_steps = None
+
+    # -- steps ------------------------------------------------------------------------------------
+
+    def training_step(self, run: Callable[..., Any], batch: Any, *arguments: Any) -> Any:
+        """Call the module's `training_step`, but only once for each epoch that was missed."""
+        if not self._arguments:
+            self._step_numbers = self._progress.numbers()
+        self._arguments.append(arguments)
+        module = self.trainer.lightning_module
+        if self.part is None or self.part.own or self.part.is_mirrored:
+            if self.part is not None and not self._edits_batches:
+                self.steps.watch(self.part, batch)
+            if self.is_counted and not self.is_repeating:
+                return run(batch, *arguments)
+            with keeping_metrics(module):
+                return run(batch, *arguments)
+        if self.is_current or self._filler_output is None:
+            with keeping_buffers(module), keeping_metrics(module):
+                self._filler_output = run(batch, *arguments)
+        return self._filler_output
+
+    def optimizer_step(self, optimizer: Optimizer, closure: Closure) -> Any:
+        """Compute the last batch of a step, and take the step with all agents."""
+        loss, is_finite = self._compute(optimizer, closure)
+        part = self.part
+        while not self.steps.end_step(is_finite):
+            is_finite = self._repeat(optimizer)
+        self.part = part
+        self._follow_run()
+        return loss
+
+    def _compute(self, optimizer: Optimizer, closure: Closure) -> tuple[Any, bool]:
+        plugin, model = self.trainer.precision_plugin, self.trainer.lightning_module
+        proxy = _GradientOnly(optimizer)
+        if any(part.own for part in self._parts):
+            return plugin.optimizer_step(proxy, model=model, closure=closure), proxy.has_stepped
+        loss = closure()
+        if self.steps.share is not None:  # this agent must clip the others' gradient too
+            for parameter in plugin.main_params(optimizer):
+                parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
+            self._package.plugins.Precision.optimizer_step(plugin, proxy, model, lambda: loss)
+            optimizer.zero_grad()
+        return loss, True
+
+    def _repeat(self, optimizer: Optimizer) -> bool:
+        """Compute an interrupted step again with new shares, without counting it twice."""
+        numbers, self.is_repeating = self._progress.numbers(), True
+        self.steps.begin_step()
+        self._parts = self.steps.divide([part.batch for part in self._parts])
+        self._progress.load_numbers(self._step_numbers)
+        optimizer.zero_grad()
+        _, is_finite = self._compute(optimizer, partial(self._train_parts, optimizer))
+        self._progress.load_numbers(numbers)
+        self.is_repeating = False
+        return is_finite
+
+    def _train_parts(self, optimizer: Optimizer) -> Any:
+        trainer, loss = self.trainer, None
+        for part, arguments in list(zip(self._parts, self._arguments, strict=False)):
+            data = self._enter(part)
+            output = trainer.strategy.training_step(transfer_batch(trainer, data), *arguments)
+            if output is not None:
+                loss = output["loss"] if isinstance(output, Mapping) else output
+                trainer.strategy.backward(loss / trainer.accumulate_grad_batches, optimizer)
+        return loss

@@ -1,0 +1,156 @@
+"""Patches a library for the script that runs in this thread, and checks the library's version.
+
+A patch stays in place for the whole process. It calls the library's own code in other threads, and
+in a script that has called `coterie.join()`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, NoReturn, TypeVar
+
+from coterie.config.job import Launcher
+from coterie.errors import JobError
+from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.transport.control.rank_messages import Relaunch
+
+T = TypeVar("T")
+REAL_RANKS_REMEDY = (
+    "To run the script as under torchrun, start a new run with --script-mode real-ranks."
+)
+
+
+class RealRanksNeeded(JobError):
+    """The script does something that shared batches cannot do, but that works under torchrun.
+
+    The message says what that is. Before the first step, the run starts again with real ranks.
+    """
+
+
+@dataclass
+class AdaptedScript:
+    """A script that `coterie run` started, and what the adapters know about it."""
+
+    me: GroupAgent
+    context: ScriptContext
+    has_joined: bool = False  # whether the script has called `coterie.join()`
+    has_framework: bool = False  # whether it has begun to use one whose batches can be shared
+    has_asked_for_rank: bool = False
+    _states: dict[Any, Any] = field(default_factory=dict)
+
+    def join(self) -> GroupAgent:
+        """Return the agent to the script. Adapters step aside, unless one is training already."""
+        self.note_framework("coterie.join()")
+        self.has_joined |= self.me.things is None
+        return self.me
+
+    @property
+    def launcher(self) -> Launcher:
+        """How the script was expected to be started when it began."""
+        assert self.context.job.script is not None
+        return self.context.job.script.launcher
+
+    @property
+    def has_ranks(self) -> bool:
+        """Whether the script has the variables of torchrun, although its batches are shared."""
+        return self.context.job.has_ranks
+
+    def relaunch(self, launcher: Launcher, reason: str) -> None:
+        """Start the script again on all agents, or return if it has already taken a step."""
+        if not (self.me.has_begun() and self.me.loop.num_step_calls):
+            self.context.relaunch(Relaunch(earlier=self.launcher, launcher=launcher, reason=reason))
+
+    def use_real_ranks(self, reason: str) -> NoReturn:
+        """Start again with real ranks, or raise JobError if the user has to choose them."""
+        if self.context.job.script_mode == "auto":
+            self.relaunch("torchrun", reason)
+        raise JobError(f"{reason} {REAL_RANKS_REMEDY}") from None
+
+    def note_framework(self, name: str) -> None:
+        """Record that the script uses a framework, which must not see the variables of torchrun."""
+        self.has_framework = True
+        if self.launcher == "maybe-torchrun":
+            self.relaunch("python", f"The script uses {name}.")
+
+    def state(self, kind: Callable[[], T]) -> T:
+        """Return this script's instance of an adapter's class, and create it on first use."""
+        if kind not in self._states:
+            self._states[kind] = kind()
+        found: T = self._states[kind]
+        return found
+
+
+current_script: ContextVar[AdaptedScript] = ContextVar("current_script")
+
+
+def adapted_script() -> AdaptedScript | None:
+    """Return this thread's script, or None if the libraries must behave as usual."""
+    script = current_script.get(None)
+    return None if script is None or script.has_joined else script
+
+
+@dataclass
+class Library:
+    """A library that an adapter patches, from its oldest supported version to the next major."""
+
+    name: str  # of its top-level module
+    min_version: tuple[int, int]
+    _missing: list[str] = field(default_factory=list)
+
+    def patch(self, owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+        """Replace a function, method or property with `replacement(script, original, *args)`.
+
+        A missing name is reported by `require_supported`, because a script may import the library
+        without training with it.
+        """
+        found = inspect.getattr_static(owner, name, None)
+        original = found.fget if isinstance(found, property) else found
+        if original is None:
+            self._missing.append(f"{owner.__name__}.{name}")
+            return
+
+        @functools.wraps(original)
+        def patched(*args: Any, **options: Any) -> Any:
+            if (script := adapted_script()) is None:
+                return original(*args, **options)
+            try:
+                return replacement(script, original, *args, **options)
+            except RealRanksNeeded as error:  # The script must not get to handle it.
+                script.use_real_ranks(str(error))
+
+        setattr(owner, name, found.getter(patched) if isinstance(found, property) else patched)
+
+    def expect(self, owner: Any, *names: str) -> None:
+        """Note which of these attributes, which the adapter uses, are missing."""
+        self._missing += [f"{owner.__name__}.{name}" for name in names if not hasattr(owner, name)]
+
+    def require_supported(self) -> None:
+        """Raise JobError unless the adapter supports the version that the script has imported."""
+        version = str(sys.modules[self.name].__version__)
+        major, minor = self.min_version
+        numbers = tuple(map(int, re.findall(r"\d+", version)[:2]))
+        if not self.min_version <= numbers < (major + 1, 0):
+            raise JobError(
+                f"The script trains with {self.name} {version}, which Coterie does not support. "
+                f"Install '{self.name}>={major}.{minor},<{major + 1}'."
+            )
+        if self._missing:
+            raise JobError(
+                f"Coterie needs {', '.join(self._missing)}, which {self.name} {version} does not "
+                f"have. Install '{self.name}=={major}.{minor}.*'."
+            )
+
+
+def announce_batch_size(me: GroupAgent, framework: str, batch_size: int, accumulate: int) -> None:
+    """State the global batch size on the run's screen."""
+    parts = f" ({accumulate} accumulated batches of {batch_size:,})" if accumulate > 1 else ""
+    me.print(
+        f"The script uses {framework}. The agents share its global batch size of "
+        f"{batch_size * accumulate:,}{parts}."
+    )

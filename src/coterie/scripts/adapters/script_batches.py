@@ -1,0 +1,185 @@
+"""Draws the batches of a script's DataLoader in the same order on every agent.
+
+A batch is a list of indices, which are fetched only by the agents that train on them. For an
+iterable dataset it is a list of samples, so every agent reads the whole stream.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Iterator, Sequence, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import chain, islice, pairwise
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.user_loop.prefetch import BatchFetcher, fetch_batch, unpack_samples
+from coterie.scripts.user_loop.worker_streams import uncollated
+from coterie.tasks.datasets.passes import seeded_rng
+
+STREAM_EPOCH_STEPS = 1000  # that the run counts as an epoch if the dataset has no length
+Items = Sequence[Any]
+
+
+@dataclass(frozen=True)
+class EpochOrder:
+    """The batches of an epoch, and what determines those of the following epochs."""
+
+    batches: Sequence[Items]
+    random_state: Tensor
+    num_other_draws: int
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the order as tensors and numbers."""
+        return {
+            "indices": torch.from_numpy(np.fromiter(chain(*self.batches), np.int64)),
+            "sizes": torch.tensor([*map(len, self.batches)], dtype=torch.int64),
+            "random_state": self.random_state,
+            "num_other_draws": self.num_other_draws,
+        }
+
+
+class ScriptBatches:
+    """The batches of a loader, epoch by epoch.
+
+    Samplers draw from a copy of torch's generator, because dropout advances the generator itself
+    differently on each agent. The copy also makes the draws of the script's other loaders, so that
+    a script without dropout gets the order that it has alone.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        if loader.batch_sampler is None:
+            raise real_ranks_needed("shared/loader", "`batch_size=None`")
+        self._loader = loader
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        has_workers = self._is_stream and loader.num_workers
+        self._workers = uncollated(loader, loader.generator) if has_workers else None
+        self._random_state = torch.get_rng_state()
+        self._order: Sequence[Items] = ()
+        self._ahead = deque[Items]()
+        self._unread: Iterator[Items] = iter(())
+        self._fetcher = BatchFetcher(loader, loader.dataset, self._batch_after)
+        self.num_other_draws = 0  # by other loaders, since this epoch began
+        self.expected: Sequence[Items] = ()  # what will probably be fetched next, in order
+
+    def begin_epoch(self, first_step: int, num_skipped: int = 0) -> None:
+        """Draw the batches of an epoch, and leave out the first `num_skipped` ones."""
+        loader = self._loader
+        with self.common_random(first_step):
+            _draw_seeds([None] * self.num_other_draws)
+            if self._workers is not None:
+                self._unread = islice(map(unpack_samples, self._workers), num_skipped, None)
+            else:
+                _draw_seeds([loader.generator])
+            if not self._is_stream:
+                self._order = [list(map(int, batch)) for batch in loader.batch_sampler or ()]
+        self.num_other_draws = 0
+        self._ahead = deque(self._order[num_skipped:])
+        if self._is_stream and self._workers is None:
+            self._unread = islice(self._read_stream(first_step), num_skipped, None)
+        self._fetcher.begin_epoch()
+
+    def peek(self, num: int) -> list[Items]:
+        """Return the next `num` batches, or fewer at the end of the epoch."""
+        self._ahead.extend(islice(self._unread, max(0, num - len(self._ahead))))
+        return list(islice(self._ahead, num))
+
+    def take(self, num: int) -> list[Items]:
+        """Return the next `num` batches, and advance past them."""
+        return [self._ahead.popleft() for _ in self.peek(num)]
+
+    def fetch(self, items: Items) -> Any:
+        """Fetch and collate a batch or a part of one."""
+        if self._is_stream:
+            return self._loader.collate_fn(list(items))
+        return self._fetcher.fetch(items)
+
+    def fetch_here(self, items: Items) -> Any:
+        """Fetch samples in this process, without disturbing what workers prefetch."""
+        return self.fetch(items) if self._is_stream else fetch_batch(self._loader, items)
+
+    @contextmanager
+    def common_random(self, seed: int) -> Iterator[None]:
+        """Draw the same random numbers on every agent within this block."""
+        with seeded_rng(seed):
+            torch.set_rng_state(self._random_state)
+            yield
+            self._random_state = torch.get_rng_state()
+
+    @contextmanager
+    def plain_random(self) -> Iterator[None]:
+        """Give torch's generator the state that it would have alone, within this block."""
+        with torch.random.fork_rng(devices=[]):
+            torch.set_rng_state(self._random_state)
+            _draw_seeds([None] * self.num_other_draws)
+            yield
+
+    def checksum(self) -> int:
+        """Return a checksum of this epoch's order."""
+        return zlib.crc32(np.fromiter(chain(*self._order), "<i8").tobytes())
+
+    def order(self) -> EpochOrder:
+        """Return the current order without copying it."""
+        return EpochOrder(self._order, self._random_state, self.num_other_draws)
+
+    def load_order(self, state: dict[str, Any]) -> None:
+        """Adopt the order of an agent that is at the same batch."""
+        self._random_state, self.num_other_draws = state["random_state"], state["num_other_draws"]
+        if not self._is_stream:
+            position = len(self._order) - len(self._ahead)
+            self._order = [b.tolist() for b in state["indices"].split(state["sizes"].tolist())]
+            self._ahead = deque(self._order[position:])
+
+    @property
+    def batch_size(self) -> int:
+        """The loader's batch size, or the mean size if its batch sampler does not state one."""
+        stated = getattr(self._loader.batch_sampler, "batch_size", None)
+        return stated or -(-sum(map(len, self._order)) // len(self._order))
+
+    def planning_loader(self, accumulate: int) -> DataLoader[Any]:
+        """Return a loader with one batch for each step, from which the run is planned."""
+        samples: Any = self._loader.dataset
+        step_size, num = self.batch_size * accumulate, sum(map(len, self._order))
+        if self._is_stream:
+            num = len(samples) if isinstance(samples, Sized) else STREAM_EPOCH_STEPS * step_size
+            samples = list(chain(*self.peek(accumulate)))
+        repeated: Any = _Repeated(samples, num)
+        return DataLoader(repeated, min(step_size, num), collate_fn=self._loader.collate_fn)
+
+    def _read_stream(self, seed: int) -> Iterator[Items]:
+        loader: Any = self._loader
+        batches = iter(BatchSampler(loader.dataset, loader.batch_size, loader.drop_last))
+        while True:
+            with self.common_random(seed := seed + 1):
+                batch = next(batches, None)
+            if batch is None:
+                return
+            yield batch
+
+    def _batch_after(self, items: Items) -> Items:
+        return next((after for each, after in pairwise(self.expected) if each == items), ())
+
+
+def _draw_seeds(generators: Sequence[torch.Generator | None]) -> None:
+    """Draw the seed for its workers with which each iteration over a DataLoader begins."""
+    for generator in generators:
+        torch.empty((), dtype=torch.int64).random_(generator=generator)
+
+
+@dataclass(frozen=True)
+class _Repeated:
+    samples: Any
+    num: int
+
+    def __len__(self) -> int:
+        return self.num
+
+    def __getitem__(self, index: int) -> Any:
+        return self.samples[index % len(self.samples)]

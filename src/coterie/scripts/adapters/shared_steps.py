@@ -1,0 +1,338 @@
+"""Leads a script through the steps that it would take alone, with this agent's part of each.
+
+A script that returns to a run passes over the steps that it has missed without training. At the
+step that its peer had reached, it adopts the peer's learning rates, sample order and framework
+state.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import astuple
+from itertools import count
+from typing import Any, TypeVar
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coterie.errors import JobError, TrainingError
+from coterie.machine.torch_internals import BatchNorm
+from coterie.scripts.adapters.counted_loop import CountedLoop
+from coterie.scripts.adapters.patching import RealRanksNeeded
+from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBatches
+from coterie.scripts.adapters.step_gradient import Part, StepGradient
+from coterie.scripts.adapters.step_shares import RoundSteps, Share
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.loss_check import LossCheck
+from coterie.scripts.user_loop.micro_batches import NUM_FILLER
+from coterie.scripts.user_loop.script_calls import wrap_backward
+from coterie.scripts.user_loop.summed_loss import LoaderSizes
+from coterie.scripts.user_loop.wrappers import PreparedObjects
+
+T = TypeVar("T")
+ORDER_ERROR = (
+    "The training DataLoader draws other batches on this agent than on the first one. Give its "
+    "sampler a fixed seed."
+)
+RATES_ERROR = (
+    "The learning rate is {own:g} on this agent and {first:g} on the first one, so their weights "
+    "would diverge. Change it on every agent, not only in the main process, and do not derive it "
+    "from training batches."
+)
+AHEAD_ERROR = (
+    "The script has reached step {own:,}, but the run continues from step {requested:,}. Resume "
+    "either the run with --resume, or the script from its own checkpoint in a new run."
+)
+PLAIN_BACKWARD_ERROR = (
+    "The script calls loss.backward() itself instead of leaving that to its framework, which "
+    "shared batches do not support."
+)
+
+
+def _require_equal_rates(rates: list[float], first_rates: list[float]) -> None:
+    for own, first in zip(rates, first_rates, strict=False):
+        if not math.isclose(own, first, rel_tol=1e-4, abs_tol=1e-12):
+            raise JobError(RATES_ERROR.format(own=own, first=first))
+
+
+class SharedSteps:
+    """The steps of one model and optimizer over a script's batches."""
+
+    def __init__(
+        self,
+        me: GroupAgent,
+        model: nn.Module,
+        optimizer: Optimizer,
+        batches: ScriptBatches,
+        accumulate: int,
+        first_step: int,
+    ) -> None:
+        """Join the run. The first epoch of `batches` must have begun."""
+        self._me, self.batches, self._accumulate = me, batches, accumulate
+        self.number = first_step  # of the open step, or else of the next one
+        self.stateful: list[Any] = []  # objects whose state dicts a returning script adopts
+        self.share: Share | None = None  # of the open step, if the worker waits for it
+        self.is_open = False
+        self._order: EpochOrder | None = None  # as it was when the step began
+        self._arrived: dict[str, Any] | None = None  # a peer's state that is not yet adopted
+        self._is_order_checked = self._is_in_backward = self._is_writing = False
+        self._num_agreed = Counter[str]()  # since the last step
+        self._first = ""  # as the coordinator has named it since then
+        prepared = PreparedObjects(model, optimizer, batches.planning_loader(accumulate))
+        model, num_train = prepared.uncompiled_model, len(prepared.samples)
+        self.has_batch_norm = any(isinstance(part, BatchNorm) for part in model.modules())
+        step_size = prepared.loader.batch_size or 1
+        self.loop = CountedLoop(
+            model, optimizer, step_size, num_train, first_step, lambda: self.is_behind, me.warn
+        )
+        self.loop.accumulate, self.loop.is_in_epoch = accumulate, True
+        self.loop.edits.may_drop = accumulate == 1
+        sizes = LoaderSizes(batches.batch_size, accumulate, num_train, divides_loss=False)
+        self.check = self.loop.loss_check = LossCheck(
+            prepared.model, sizes, self._fetch_here, me.check_settings(), is_framework=True
+        )
+        self.gradient = StepGradient(model, sizes, self._fetch_here, self.check)
+        self.can_repeat = True  # whether a step can be computed again without the script's loop
+        me.use_loop(self.loop, prepared, self.loop.count_round)
+        me.register_state(shared_steps=self)
+        wrap_backward(self._checking_backward)
+
+    # -- steps ------------------------------------------------------------------------------------
+
+    def begin_epoch(self, num_skipped: int = 0) -> None:
+        """Begin another iteration over the loader."""
+        self.loop.enter_epoch(self._me.start_worker)
+        self.batches.num_other_draws = self.agree("draws", self.batches.num_other_draws)
+        self.batches.begin_epoch(self.number, num_skipped)
+        self._is_order_checked = False
+
+    def begin_step(self) -> bool:
+        """Open the next step, or an interrupted one again. Return False if the run has ended."""
+        self._order = self._order or self.batches.order()
+        self.loop.start_worker(self._me.start_worker)
+        self.loop.wait_for_step()
+        self._first = ""
+        is_past = self._arrived is not None and self.number < self._arrived["number"]
+        self.catch_up()
+        number, share = self.loop.requested or (self.number, None)
+        if number < self.number:
+            raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=number))
+        self.share = share if number == self.number else None
+        self.is_open = is_past or not self.loop.is_over
+        self.loop.is_computing = self.share is not None
+        if self.share is not None:
+            self.loop.rewind_buffers(self.number)
+        self.gradient.begin(self.share or Share())
+        return self.is_open
+
+    @property
+    def mirrors(self) -> bool:
+        """Whether the script runs the forward passes of all batches of the open step."""
+        return self.share is not None and self.loop.mirrors
+
+    def divide(self, batches: list[Items], may_mirror: bool = True) -> list[Part]:
+        """Add batches to the open step, and fetch this agent's part of each."""
+        self._check_order_and_rates()
+        self.gradient.add_batches(len(batches), self.loop.gradients)
+        owned, upcoming = self._own(batches), self._own(self.batches.peek(self._accumulate))
+        if may_mirror and self.mirrors:
+            self.batches.expected = [*batches, *self.batches.peek(self._accumulate)]
+            return [
+                Part(batch, own, self.batches.fetch([*batch]), is_mirrored=not own)
+                for batch, own in zip(batches, owned, strict=True)
+            ]
+        self.batches.expected = [own for own in (*owned, *upcoming) if own]
+        return [self.part(batch, own) for batch, own in zip(batches, owned, strict=True)]
+
+    def part(self, batch: Items, own: Items) -> Part:
+        """Fetch some samples of a batch."""
+        num_copies = 2 if self.has_batch_norm and len(own) == 1 < len(batch) else 1
+        data = self.batches.fetch([*own] * num_copies) if own else None
+        return Part(batch, own, data, num_copies)
+
+    def filler(self, batch: Items) -> Any:
+        """Fetch samples that do not count. A loss that must not be cut may need the whole batch."""
+        loop = self.loop
+        is_whole = loop.needs_whole_filler if loop.is_over else loop.mirrors
+        return self.part(batch, batch if is_whole else batch[:NUM_FILLER]).data
+
+    def _fetch_here(self, items: Items) -> Any:
+        return self.batches.fetch_here(items)  # Lightning may replace the loader
+
+    def watch(self, part: Part, data: Any) -> None:
+        """Note the data of a part as the script receives it, before its forward pass."""
+        if part.own:
+            self.check.watch(data, part.own)
+
+    def backward(self, part: Part, loss: Tensor, run: Callable[[Tensor], None]) -> None:
+        """Run the backward pass of a part, unless it has no samples."""
+        self.loop.clip_now()
+        self._is_in_backward = True
+        try:
+            if part.own:
+                self.gradient.backward(part, loss, run)
+                self.loop.clip_now()  # the hooks of this pass have not run on other agents
+        finally:
+            self._is_in_backward = False
+
+    def end_step(self, is_finite: bool = True) -> bool:
+        """Take the step with all agents. Return False if it has to be computed again."""
+        has_cut = self.gradient.has_cut
+        self.check.read_edits(self.loop.edits, 0 < (self.share or Share()).fraction < 1)
+        if self.share and not self.check.end_step(self._accumulate, has_cut, self.can_repeat):
+            self.loop.abort()
+        elif self.share is not None and is_finite:
+            self.loop.submit(float(self.gradient.loss), self.gradient.weight)
+        elif self.share is not None:
+            self.loop.skip()
+        self.is_open, self.share, self._first = False, None, ""
+        if self._arrived is not None and self._arrived["number"] <= self.number:
+            self._arrived = None  # the peer was in this very step
+        if (requested := self.loop.requested) and requested[0] <= self.number:
+            return False
+        self.number, self._order = self.number + 1, None
+        self._num_agreed.clear()
+        return True
+
+    def cancel_step(self) -> None:
+        """Forget the batches of the open step, on which the script has not trained."""
+        self.is_open, self._order = False, None
+
+    def _own(self, batches: list[Items]) -> list[Items]:
+        slices = (self.share or Share()).slices([*map(len, batches)])
+        return [batch[where] for batch, where in zip(batches, slices, strict=True)]
+
+    def _check_order_and_rates(self) -> None:
+        if not self._is_order_checked:
+            self._is_order_checked, checksum = True, self.batches.checksum()
+            rates = [float(group.get("lr") or 0) for group in self.loop.optimizer.param_groups]
+            first_checksum, first_rates = self.agree("order", (checksum, rates))
+            if first_checksum != checksum:
+                raise JobError(ORDER_ERROR)
+            if not self._me.is_resumed:  # the run's log may hold the rates of an earlier schedule
+                _require_equal_rates(rates, first_rates)
+
+    @contextmanager
+    def _checking_backward(self, loss: Tensor) -> Iterator[None]:
+        if self.is_open and not self._is_in_backward:
+            raise RealRanksNeeded(PLAIN_BACKWARD_ERROR)
+        with self.check.watching(self.loop.edits, False) if self.is_open else nullcontext():
+            yield
+
+    # -- common decisions -------------------------------------------------------------------------
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this agent logs and saves."""
+        if self._is_writing:
+            return True
+        return self._first == self._me.name if self._first else self._me.is_first
+
+    def wait_for_first(self) -> None:
+        """Wait for the first agent, which is another one if it has died since the last step."""
+        if not self._is_apart:
+            self._first = self.agree("first", self._me.name)
+
+    def agree(self, topic: str, value: T) -> T:
+        """Return the first agent's value. A script that is behind keeps its own."""
+        return value if self._is_apart else self._me.agree_on(self._key(topic), value)
+
+    def collect(self, topic: str, value: T) -> list[T]:
+        """Return the values of all agents."""
+        return [value] if self._is_apart else self._me.collect(self._key(topic), value)
+
+    @property
+    def _is_apart(self) -> bool:
+        """Whether the other agents do not pass through the same call."""
+        return self._is_writing or self.is_behind or self.loop.is_over or not self.loop.has_begun
+
+    def _key(self, topic: str) -> str:
+        # A script that joins at this step has not made the calls between the last step and it.
+        topic = f"open {topic}" if self.is_open else topic
+        self._num_agreed[topic] += 1
+        return f"step {self.number} {topic} {self._num_agreed[topic]}"
+
+    def write_once(self, topic: str, write: Callable[[], T]) -> T | None:
+        """Call `write` on the first agent, and on the next one if that dies before it is done.
+
+        All agents wait for it, and receive its result.
+        """
+        if self._is_apart:
+            return write() if self.is_first else None
+        key, results = self._key(topic), list[T]()
+        for attempt in count():
+            self._first, results = self._me.agree_on(f"{key}.{attempt}", (self._me.name, results))
+            if results:
+                break
+            if self._first == self._me.name:
+                with self.writing():
+                    results = [write()]
+        return results[0]
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Act as the first agent, with the random state that belongs in a checkpoint."""
+        self._is_writing = True
+        try:
+            with self.batches.plain_random():
+                yield
+        finally:
+            self._is_writing = False
+
+    # -- returning scripts ------------------------------------------------------------------------
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the script has yet to adopt a peer's state."""
+        return self._arrived is not None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the weights may belong to a later step than the script has reached."""
+        state = self._arrived
+        return state is not None and self.number < state["number"] + state["is_open"]
+
+    def rates(self) -> list[dict[str, Any]]:
+        """Return a copy of the optimizer's settings, which schedulers change."""
+        groups = self.loop.optimizer.param_groups
+        return copy.deepcopy([{k: v for k, v in g.items() if k != "params"} for g in groups])
+
+    def load_rates(self, rates: list[dict[str, Any]]) -> None:
+        """Set the optimizer's settings."""
+        for group, settings in zip(self.loop.optimizer.param_groups, rates, strict=True):
+            group.update(settings)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what another script needs to continue from this step."""
+        return self._arrived or {
+            "number": self.number,
+            "is_open": self.is_open,
+            "round": astuple(self.loop.round_steps),
+            "order": self._order and self._order.state_dict(),
+            "rates": self.rates(),
+            "gradient_norm": self.loop.gradient_norm,
+            "stateful": [each.state_dict() for each in self.stateful],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Keep a peer's state until the script has reached the peer's step."""
+        self._arrived, self.loop.round_steps = state, RoundSteps(*state["round"])
+
+    def catch_up(self) -> None:
+        """Adopt the peer's state if the script has reached its step."""
+        if (state := self._arrived) is None or self.number < state["number"]:
+            return
+        if self.number > state["number"]:
+            raise TrainingError(AHEAD_ERROR.format(own=self.number, requested=state["number"]))
+        self._arrived = None
+        self.load_rates(state["rates"])
+        self.loop.gradient_norm = state["gradient_norm"]
+        for each, values in zip(self.stateful, state["stateful"], strict=True):
+            each.load_state_dict(values)
+        if state["order"] is not None:
+            self.batches.load_order(state["order"])
+            self._order, self._is_order_checked = self.batches.order(), True

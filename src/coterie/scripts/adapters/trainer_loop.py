@@ -1,0 +1,348 @@
+"""Supplies the loop of `transformers.Trainer` with this agent's part of each step.
+
+The methods are replaced on the instance, so that they also enclose those of a subclass.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import os
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from coterie.errors import CheckpointError
+from coterie.scripts.adapters.accelerate_training import AcceleratedTraining
+from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.adapters.script_batches import Items, ScriptBatches
+from coterie.scripts.adapters.shared_steps import SharedSteps
+from coterie.scripts.adapters.step_gradient import Part
+from coterie.scripts.adapters.trainer_callbacks import (
+    Reporters,
+    TrainerProgress,
+    as_plain,
+    may_decide_alone,
+)
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.model_calls import leaving_no_trace
+from coterie.tasks.datasets.samples import to_device
+
+Original = Callable[..., Any]
+REPLACED = (
+    *("get_batch_samples", "training_step", "log"),
+    *("_save_checkpoint", "_load_best_model", "_load_rng_state"),
+)
+DECISIONS = tuple(
+    f"should_{action}" for action in ("training_stop", "epoch_stop", "save", "evaluate", "log")
+)
+UNEVEN_STREAM_PROBLEM = (
+    "The iterable dataset ends within an accumulated step, so that step differs from the one on a "
+    "single machine. Give the dataset a length, or lower max_steps."
+)
+PARTIAL_LOSS_WARNING = (
+    "The training loss that is logged at step {step:,} lacks some samples from before a failure "
+    "or a resume."
+)
+MAX_LOGGED_STEPS = 2000  # in one message; the steps of a longer interval are pooled
+
+
+@dataclass
+class LoggedLosses:
+    """The training loss of all agents, which they exchange only when the Trainer logs."""
+
+    logged_step: int = 0
+    total: float = 0.0  # of the logged steps
+    num_steps: int = 0
+    # The weighted loss and the weight of each step since the last log.
+    own: dict[int, tuple[float, float]] = field(default_factory=dict)
+    own_fraction: float = 0.0  # the sum of this agent's fractions of these steps
+
+    def add(self, step: int, loss: float, weight: float) -> None:
+        """Add this agent's loss of a step."""
+        if math.isfinite(loss) and weight:
+            at = (step - self.logged_step) % MAX_LOGGED_STEPS
+            own_sum, own_weight = self.own.get(at, (0.0, 0.0))
+            self.own[at] = own_sum + loss * weight, own_weight + weight
+
+    def recent(self, steps: SharedSteps, me: GroupAgent) -> float:
+        """Return the mean loss since the last call. As in Trainer, all steps count equally."""
+        sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
+        collected = steps.collect("loss", (self.own_fraction, [*self.own.items()]))
+        for _, entries in collected:
+            for at, (own_sum, own_weight) in entries:
+                sums[at] += own_sum
+                weights[at] += own_weight
+        mean = sum(sums[at] / weights[at] for at in sums) / max(1, len(sums))
+        is_whole = math.isclose(sum(own[0] for own in collected), steps.number - self.logged_step)
+        if not (is_whole or steps.is_behind or steps.loop.is_over):  # An agent has left.
+            if (recorded := me.recorded_loss(self.logged_step, steps.number)) is None:
+                me.warn(PARTIAL_LOSS_WARNING.format(step=steps.number))
+            else:
+                mean = recorded
+        self.total += mean * (steps.number - self.logged_step)
+        self.num_steps += steps.number - self.logged_step
+        self.logged_step, self.own, self.own_fraction = steps.number, {}, 0.0
+        return mean
+
+    def overall(self, steps: SharedSteps, me: GroupAgent) -> float:
+        """Return the mean loss of all steps."""
+        if steps.number > self.logged_step:
+            self.recent(steps, me)
+        return self.total / max(1, self.num_steps)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**vars(self), "own": {}, "own_fraction": 0.0}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+class TrainerLoop(AcceleratedTraining):
+    """One call of `Trainer.train`."""
+
+    framework = "transformers.Trainer"
+
+    def __init__(self, me: GroupAgent, trainer: Any) -> None:
+        super().__init__(me, trainer.accelerator)
+        self.trainer, self._reporters = trainer, Reporters(trainer.callback_handler)
+        self._count_targets = trainer.get_batch_samples
+        self._iterator: object = None  # the Trainer's own, which is never advanced
+        self._batches: list[Items] = []  # of the open step
+        self._parts = deque[Part]()
+        self._divides_by_targets: bool | None = None  # None until a batch has shown it
+        self._losses = LoggedLosses()
+        self._missing_checkpoint = ""  # the best checkpoint, if this machine does not have it
+
+    @contextmanager
+    def attached(self) -> Iterator[None]:
+        """Replace the Trainer's methods within this block."""
+        attributes = vars(self.trainer)
+        earlier = {name: attributes[name] for name in REPLACED if name in attributes}
+        for name in REPLACED:
+            attributes[name] = partial(getattr(self, name), getattr(self.trainer, name))
+        try:
+            yield
+        finally:
+            for name in REPLACED:
+                del attributes[name]
+            attributes.update(earlier)
+
+    # -- steps ------------------------------------------------------------------------------------
+
+    def get_batch_samples(
+        self, _: Original, epoch_iterator: object, num_batches: int, device: object
+    ) -> tuple[list[Any], Any]:
+        """Return this agent's part of each batch of the next step, and its number of targets."""
+        if epoch_iterator is not self._iterator:
+            self._iterator = epoch_iterator
+            self._begin_epoch()
+        if not self.steps.batches.peek(1):
+            return [], None
+        if self.steps.is_open:
+            self.me.report_inexact(UNEVEN_STREAM_PROBLEM)
+        elif not self.steps.begin_step():
+            self.trainer.control.should_training_stop = True
+            return [], None
+        self._batches = self.steps.batches.take(num_batches)
+        return self._divide()
+
+    def training_step(self, train: Original, model: Any, inputs: Any, num_items: Any) -> Any:
+        """Train on a part, or return a loss of 0 if this agent has no samples of the batch."""
+        self.part = self._parts.popleft()
+        if self.part.is_mirrored:
+            train(model, self.part.data, num_items)
+            self.steps.loop.clip_now()
+        elif self.part.own:
+            self.steps.watch(self.part, inputs)
+            loss = train(model, inputs, num_items)
+            self.steps.loop.clip_now()
+            return loss
+        model.train()
+        return torch.zeros((), device=self.trainer.args.device)
+
+    def step(self) -> None:
+        trainer, steps = self.trainer, self.steps
+        share = steps.share
+        while not self._record_and_submit():
+            steps.begin_step()
+            share, (samples, num_items) = steps.share, self._divide()
+            for inputs in samples:
+                trainer.training_step(trainer.model_wrapped, inputs, num_items)
+            max_norm = trainer.args.max_grad_norm if trainer.args.max_grad_norm > 0 else math.inf
+            self.accelerator.clip_grad_norm_(trainer.model.parameters(), max_norm)
+        if share is not None:
+            weight = share.fraction if steps.gradient.weight is None else steps.gradient.weight
+            self._losses.add(steps.number, float(steps.gradient.loss), weight)
+            self._losses.own_fraction += share.fraction
+
+    def _record_and_submit(self) -> bool:
+        gradient = self.steps.gradient
+        if (share := self.steps.share) is not None:
+            weight = share.fraction if gradient.weight is None else gradient.weight
+            self.me.record_loss(self.steps.number, float(gradient.loss), weight, share.fraction)
+        return self.submit()
+
+    def _begin_epoch(self) -> None:
+        if self.has_begun:
+            self.steps.begin_epoch()
+            return
+        trainer, loader = self.trainer, self.trainer.callback_handler.train_dataloader
+        if not isinstance(loader, DataLoader):
+            raise real_ranks_needed("shared/loader", type(loader).__name__)
+        step, accumulate = trainer.state.global_step, trainer.args.gradient_accumulation_steps
+        steps_per_epoch = trainer.set_initial_training_values(trainer.args, loader)[1]
+        num_skipped = 0 if trainer.args.ignore_data_skip else step % steps_per_epoch * accumulate
+        batches = ScriptBatches(loader)
+        batches.begin_epoch(step, num_skipped)
+        self.me.max_steps = max(0, trainer.state.max_steps - step)
+        self.join(trainer.model, trainer.optimizer, batches, accumulate, step)
+        self.steps.stateful += [trainer.lr_scheduler, TrainerProgress(trainer), self._losses]
+        self._losses.logged_step = step
+
+    def _divide(self) -> tuple[list[Any], Any]:
+        # Trainer logs the losses of all agents, so only running statistics need every batch.
+        parts = self.steps.divide(self._batches, may_mirror=self.steps.has_batch_norm)
+        samples, num_items = self._with_targets([part for part in parts if part.own])
+        share, has_problem = self.steps.share, bool(self.steps.check.problem)
+        keeps_whole = share is not None and share.keeps_whole
+        if share and self._divides_by_targets is None and not (keeps_whole and has_problem):
+            self._divides_by_targets = self._probe_loss()
+        self.steps.gradient.defined_losses = self._summed if self._divides_by_targets else None
+        if keeps_whole:
+            if num_items is not None and len(samples) < len(parts):  # as on one machine
+                whole = [p if p.own else self.steps.part(p.batch, p.batch) for p in parts]
+                num_items = self._with_targets(whole)[1]
+        elif self._divides_by_targets:
+            self.steps.gradient.set_num_targets(0.0 if num_items is None else float(num_items))
+            parts = parts if self.steps.gradient.weight else [Part(p.batch, ()) for p in parts]
+        self._parts, own = deque(parts), iter(samples)
+        nothing = {getattr(self.trainer.model, "main_input_name", "input_ids"): torch.empty(0)}
+        return [next(own) if part.own else nothing for part in parts], num_items
+
+    def _with_targets(self, parts: list[Part]) -> Any:
+        device = self.trainer.args.device
+        samples = (to_device(copy.copy(part.data), device) for part in parts)
+        return self._count_targets(samples, len(parts), device)
+
+    def _probe_loss(self) -> bool | None:
+        """Return whether the loss is divided by `num_items_in_batch`, or None if no sample tells.
+
+        Many models and subclasses accept that argument and ignore it.
+        """
+        is_whole = self.steps.share is not None and self.steps.share.keeps_whole
+        singles = ((each, [item]) for each in self._batches for item in each)
+        for batch, sample in ((each, each) for each in self._batches) if is_whole else singles:
+            (inputs,), num_items = self._with_targets([self.steps.part(batch, sample)])
+            if num_items is None:
+                return False
+            self.trainer.model_wrapped.train()
+            loss = self._loss(inputs, num_items) if num_items else 0.0
+            if loss and math.isfinite(loss):
+                return self._loss(inputs, 2 * num_items) / loss < 0.75
+        return None
+
+    def _summed(self, parts: Sequence[tuple[Any, int]]) -> list[Tensor]:
+        """Add up the losses of some batches, divided by their own targets and by all targets.
+
+        A term that is a mean may pass the first comparison, but counts repeatedly in the second.
+        """
+        batches = [self._with_targets([Part((), (), data)]) for data, _ in parts]
+        num_all, by_own, by_all = sum(num_items for _, num_items in batches), 0.0, 0.0
+        for (inputs,), num_items in batches:
+            if num_items:
+                by_own += float(num_items) * self._compute_loss(inputs, num_items)
+                by_all += self._compute_loss(inputs, num_all)
+        return [torch.tensor(by_own), torch.tensor(by_all)]
+
+    def _loss(self, inputs: Any, num_items: Any) -> float:
+        with leaving_no_trace(self.trainer.model_wrapped):
+            return self._compute_loss(inputs, num_items)
+
+    def _compute_loss(self, inputs: Any, num_items: Any) -> float:
+        trainer, model = self.trainer, self.trainer.model_wrapped
+        trainer.current_gradient_accumulation_steps = len(self._batches)
+        with trainer.compute_loss_context_manager():
+            inputs = trainer._prepare_inputs(copy.copy(inputs))
+            loss: Tensor = trainer.compute_loss(model, inputs, num_items_in_batch=num_items)
+        return float(loss.detach())
+
+    # -- events, logs and checkpoints -------------------------------------------------------------
+
+    def send_event(self, event: str, deliver: Callable[[], Any], metrics: Any) -> Any:
+        """Deliver an event to the callbacks, so that all agents make the same decisions."""
+        if not self.has_begun:
+            return self._reporters.send(deliver, None)
+        steps, state = self.steps, self.trainer.state
+        is_first = steps.is_first and not steps.is_catching_up
+        state.is_world_process_zero = state.is_local_process_zero = is_first
+        if event == "on_evaluate" and self.trainer.is_in_train and not steps.is_catching_up:
+            numbers = {name: value for name, value in metrics.items() if isinstance(value, Real)}
+            metrics.update(
+                steps.agree("metrics", json.loads(json.dumps(numbers, default=as_plain)))
+            )
+        control = self._reporters.send(deliver, is_first)
+        if steps.is_catching_up:
+            vars(control).update(dict.fromkeys(DECISIONS, False))
+            control.should_training_stop = state.global_step >= state.max_steps
+        elif may_decide_alone(self.trainer.callback_handler.callbacks, event):
+            own = is_first, [bool(getattr(control, name)) for name in DECISIONS]
+            vars(control).update(zip(DECISIONS, max(steps.collect(event, own))[1], strict=True))
+        return control
+
+    def log(self, log: Original, logs: dict[str, Any], *args: Any, **options: Any) -> None:
+        """Log the loss of all agents in place of this agent's own."""
+        if self.has_begun and "train_runtime" in logs:
+            self.steps.catch_up()  # in case the run had no step left for this agent
+            logs["train_loss"] = self._losses.overall(self.steps, self.me)
+        elif self.has_begun and {"loss", "learning_rate"} <= logs.keys():
+            logs["loss"] = self._losses.recent(self.steps, self.me)
+        log(logs, *args, **options)
+
+    def _save_checkpoint(self, save: Original, *args: Any, **options: Any) -> None:
+        state = self.trainer.state
+
+        def write() -> Any:
+            save(*args, **options)
+            return state.best_model_checkpoint
+
+        best = self.steps.write_once("checkpoint", write)
+        folder = os.path.join(self.trainer.args.output_dir, f"checkpoint-{state.global_step}")
+        state.best_model_checkpoint = best or state.best_model_checkpoint
+        if self.trainer.args.save_on_each_node and not os.path.isdir(folder):
+            with self.steps.writing():
+                write()
+
+    def _load_best_model(self, load: Original) -> None:
+        folder = self.trainer.state.best_model_checkpoint
+        self._missing_checkpoint = "" if os.path.isdir(folder) else folder
+        if not self._missing_checkpoint:
+            load()
+        elif self.steps.is_first:
+            self.require_best_weights()
+
+    def require_best_weights(self) -> None:
+        """Raise CheckpointError if this agent could not load the best checkpoint."""
+        if self._missing_checkpoint:
+            raise CheckpointError(
+                f"The best checkpoint, {self._missing_checkpoint}, is on the machine of an agent "
+                "that has left the run. Take it from there. To avoid this, put output_dir on a "
+                "shared file system, or set save_on_each_node=True."
+            )
+
+    def _load_rng_state(self, load: Original, checkpoint: str | None) -> None:
+        """Load the random state for the sampler only, because dropout must differ by agent."""
+        if not self.has_begun:
+            load(checkpoint)
+        elif not self.steps.is_catching_up:
+            with self.steps.batches.common_random(self.steps.number):
+                load(checkpoint)

@@ -1,0 +1,219 @@
+"""The agent of real ranks, which starts and watches their processes as the coordinator orders."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from coterie.config.job import Job
+from coterie.config.user_code import shipped_code_advice
+from coterie.errors import EXIT_FAILED, quoted
+from coterie.machine.addresses import host_of
+from coterie.machine.device_speed import measure_flops
+from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.resources import visible_gpus
+from coterie.machine.torch_device import empty_cache, used_bytes
+from coterie.scripts.ranks.backend.choice import describe_backend
+from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
+from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
+from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
+from coterie.transport.control import messages
+from coterie.transport.control.channel import ControlClient, identity_environment
+from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.rank_messages import (
+    RankExit,
+    RankOrder,
+    RankSlot,
+    RankStatus,
+    Relaunch,
+    TrainedSoFar,
+)
+from coterie.transport.data.address_store import AddressStoreServer
+
+POLL_S = 0.2
+REPEAT_S = 2.0  # between equal statuses
+WARM_UP_S, TRIAL_S, NUM_TRIALS = 0.1, 0.8, 3
+GPU_CONTEXT_BYTES = 500_000_000  # of each process, which the allocator does not count
+
+
+@dataclass(frozen=True)
+class RankHosting:
+    """An agent's job and machine."""
+
+    job: Job
+    hello: messages.Hello
+    rest_ratio: float = 0.0  # see RankSetup
+    staging_folder: Path | None = None  # of a local agent
+    access: RunAccess | None = None  # of a remote agent
+
+    @property
+    def device(self) -> str:
+        return self.hello.device.partition(" ")[0]
+
+    def first_status(self) -> RankStatus:
+        """Measure the agent's speed, unless the job states it, and open its address store."""
+        agents, name = self.job.agents, self.hello.name
+        if agents.speeds and name in (names := agents.names or ()):
+            speed = agents.speeds[names.index(name)]
+        else:
+            are_equal = self.device == "cpu" and self.staging_folder and not agents.remote
+            speed = measure_flops(self.device, WARM_UP_S)
+            if not are_equal:  # The best trial is the least disturbed by other starting processes.
+                speed = max(measure_flops(self.device, TRIAL_S) for _ in range(NUM_TRIALS))
+            speed /= 1 + self.rest_ratio
+            release_freed_memory()
+            empty_cache()
+        return RankStatus(
+            speed=speed,
+            store_endpoint=AddressStoreServer(host_of(self.hello.endpoint)).endpoint,
+            gpus=visible_gpus() if self.device == "cuda" else (),
+            rank_bytes=used_bytes("cpu") if self.device == "cpu" else GPU_CONTEXT_BYTES,
+        )
+
+    def setup(self, order: RankOrder, slot: RankSlot, folder: Path) -> RankSetup:
+        """Describe one rank of an order, whose temporary files are in `folder`."""
+        job = self.job
+        network = RankNetwork(
+            *(slot.rank, job.num_ranks, order.store_endpoint, order.attempt),
+            address=host_of(self.hello.endpoint),
+            coordinator_host=host_of(self.access.endpoint) if self.access else "",
+            is_one_machine=order.is_one_machine,
+            encrypts=job.encrypt,
+            device_types=order.device_types,
+            shares_gpus=order.shares_gpus,
+        )
+        snapshots = SnapshotSettings(
+            folder,
+            every_s=None if job.checkpoint_every_s == "auto" else job.checkpoint_every_s,
+            until={key: job.until[key] for key in ("steps", "epochs") if key in job.until},
+            may_skip=order.may_skip,
+            is_restoring=bool(order.restore_files),
+            restore_folder=folder / "restore" if order.restore_files and not slot.rank else None,
+        )
+        # Ranks that share a throttled agent also share its fraction of the time.
+        rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1
+        fields, reports = job.model_dump(by_alias=True, mode="json"), folder / f"{slot.rank}.jsonl"
+        return RankSetup(
+            fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio, self.access
+        )
+
+
+class RankAgent:
+    """Runs the ranks of one attempt at a time."""
+
+    def __init__(self, hosting: RankHosting, client: ControlClient) -> None:
+        self._hosting, self._client = hosting, client
+        self._status = hosting.first_status()
+        self._order = RankOrder(attempt=0)
+        self._ranks: list[RankProcess] = []
+        self._folder: Path | None = None
+        self._incoming: dict[int, FileAssembler] = {}  # the snapshot of the next attempt
+        self._snapshots = SnapshotSender(client.send_and_wait, hosting.staging_folder)
+        self._relaunch: Relaunch | None = None
+
+    def run(self) -> messages.Stop:
+        """Follow orders until the coordinator ends the run, and return its message."""
+        sent, due_s = None, 0.0
+        try:
+            while True:
+                self._poll_ranks()
+                if self._status != sent or time.monotonic() >= due_s:
+                    sent, due_s = self._status, time.monotonic() + REPEAT_S
+                    self._client.send(self._relaunch or sent)
+                match message := self._client.inbox.get(POLL_S):
+                    case messages.Stop():
+                        return message
+                    case messages.WhoAreYou():
+                        self._client.send(self._hosting.hello)
+                    case messages.StateChunk(ticket=attempt):
+                        self._incoming.setdefault(attempt, FileAssembler()).add(message)
+                    case RankOrder():
+                        self._follow(message)
+        finally:
+            self._snapshots.close()
+            self._end_ranks()
+
+    def _follow(self, order: RankOrder) -> None:
+        earlier, self._order = self._order, order
+        if order.attempt != earlier.attempt:
+            self._end_ranks()
+            self._update(attempt=order.attempt, exits={}, progress=None, stop_reason="")
+            try:
+                self._start_ranks(order)
+            except OSError as error:
+                self._end_ranks()
+                end = RankExit(code=EXIT_FAILED, error=quoted(error), fault="machine")
+                self._update(exits={slot.rank: end for slot in order.slots})
+        for process in (each for each in self._ranks if each.rank == 0):
+            if order.should_stop:
+                process.request(b"stop")
+            elif order.num_save_requests > earlier.num_save_requests:
+                process.request(b"save")
+
+    def _start_ranks(self, order: RankOrder) -> None:
+        if not order.slots:
+            return
+        if (staging := self._hosting.staging_folder) is not None:
+            staging.mkdir(exist_ok=True)
+        self._folder = Path(tempfile.mkdtemp(prefix="coterie-ranks-", dir=staging))
+        received, self._incoming = self._incoming.get(order.attempt, FileAssembler()).files, {}
+        num_threads = max(1, torch.get_num_threads() // len(order.slots))
+        for slot in order.slots:
+            setup = self._hosting.setup(order, slot, self._folder)
+            if setup.snapshots.restore_folder is not None:
+                if received.keys() != set(order.restore_files):
+                    raise ConnectionError("a part of the checkpoint was lost on the network")
+                write_snapshot(setup.snapshots.restore_folder, received)
+            variables = torchrun_environment(setup, slot, order.num_nodes)
+            variables |= {"OMP_NUM_THREADS": str(num_threads), **identity_environment()}
+            self._ranks.append(RankProcess(setup, variables, self._client.send))
+            self._update(backend=describe_backend(setup.network))
+
+    def _end_ranks(self) -> None:
+        for process in self._ranks:  # All are killed first, so that none reports another's loss.
+            process.kill()
+        while self._ranks:
+            self._ranks.pop().close()
+        if self._folder is not None:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _poll_ranks(self) -> None:
+        for process in self._ranks:
+            for kind, fields in process.poll():
+                self._handle_report(process.rank, kind, fields)
+        self._update(is_settling=any(each.is_failing for each in self._ranks))
+        if self._snapshots.is_busy:  # The coordinator acts on exits, and needs the snapshot then.
+            self._update(is_settling=True)
+        elif exits := {each.rank: each.exit for each in self._ranks if each.exit}:
+            self._update(exits=self._status.exits | exits)
+
+    def _handle_report(self, rank: int, kind: str, fields: dict[str, Any]) -> None:
+        match kind:
+            case "progress" if rank == 0 and fields["num_steps"]:
+                self._update(progress=TrainedSoFar(**fields))
+            case "snapshot":
+                self._snapshots.add(self._order.attempt, **fields)
+            case "stop":
+                self._update(stop_reason=fields["reason"])
+            case "warning":
+                self._client.send(messages.DataWarning(**fields))
+            case "relaunch" if rank == 0:  # It may be preparing files while the others wait.
+                self._relaunch = Relaunch(**fields)
+                self._client.send(self._relaunch)
+            case "lacks_file" if advice := shipped_code_advice(self._hosting.job):
+                text = f"{self._hosting.hello.name}: {advice}"
+                self._client.send(messages.DataWarning(text=text))
+            case "memory":
+                extra_bytes = 0 if self._hosting.device == "cpu" else GPU_CONTEXT_BYTES
+                num_bytes = fields["num_bytes"] + extra_bytes
+                self._update(rank_bytes=max(self._status.rank_bytes, num_bytes))
+
+    def _update(self, **fields: object) -> None:
+        self._status = self._status.model_copy(update=fields)

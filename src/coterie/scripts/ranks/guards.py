@@ -1,0 +1,82 @@
+"""Notices a script that real ranks do not suit, before its first optimizer step."""
+
+from __future__ import annotations
+
+import threading
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from coterie.config.job import Job
+from coterie.config.support import unsupported
+from coterie.errors import JobError
+from coterie.machine.import_hooks import after_import
+from coterie.scripts.adapters.frameworks import call_before, on_framework
+from coterie.scripts.ranks.link import AgentLink
+
+ALONE_PROBLEM = (
+    "The script takes an optimizer step without a process group, so each rank trains alone."
+)
+ALONE_REMEDY = (
+    "Use `init_process_group` and `DistributedDataParallel`, give Lightning or Fabric the strategy "
+    "`ddp` and as many devices as ranks, or use `coterie.join()` and `me.prepare`. If the script "
+    "creates its group later, pass --script-mode real-ranks."
+)
+JOIN_ERROR = (
+    "The script calls coterie.join(), which needs shared batches. Run it with --script-mode "
+    "shared-batches."
+)
+
+
+class RankGuards:
+    """Watches the script of this rank."""
+
+    def __init__(self, job: Job, link: AgentLink) -> None:
+        assert job.script is not None
+        self._job, self._link = job, link
+        self._is_on_trial = job.script_mode == "auto" and job.script.launcher == "maybe-torchrun"
+        self._has_stepped = False
+
+    def install(self) -> None:
+        """Install the hooks for the rest of the process."""
+        if self._is_on_trial:
+            on_framework(self._prefer_shared_batches)
+            call_before(DistributedDataParallel, "__init__", self._end_trial)
+        after_import("coterie.scripts.user_loop.api", lambda api: api.current_agent.set(self._join))
+        call_before(torch.multiprocessing, "spawn", self._check_spawn)
+        register_optimizer_step_pre_hook(self._check_step)
+
+    @property
+    def _is_isolated(self) -> bool:
+        return self._job.num_ranks > 1 and not (self._has_stepped or dist.is_initialized())
+
+    def _end_trial(self) -> None:
+        self._is_on_trial = False
+
+    def _prefer_shared_batches(self, name: str) -> None:
+        if self._is_on_trial:
+            reason = f"The script uses {name}."
+            self._link.report(
+                "relaunch", earlier="maybe-torchrun", launcher="python", reason=reason
+            )
+            threading.Event().wait()  # The agent kills this process.
+
+    def _join(self) -> NoReturn:
+        self._prefer_shared_batches("coterie.join()")
+        raise JobError(JOIN_ERROR)
+
+    def _check_spawn(self) -> None:
+        if self._is_isolated:
+            raise JobError(unsupported("script/launcher"))
+
+    def _check_step(self, *_: object) -> None:
+        if self._has_stepped:
+            return
+        if self._is_isolated:
+            if self._job.script_mode == "auto":
+                raise JobError(f"{ALONE_PROBLEM} {ALONE_REMEDY}")
+            self._link.warn(ALONE_PROBLEM)
+        self._has_stepped, self._is_on_trial = True, False

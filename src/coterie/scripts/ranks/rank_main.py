@@ -1,0 +1,170 @@
+"""The process of one rank, which runs the user's script as `__main__`."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import torch.distributed as dist
+from pydantic import TypeAdapter
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.agents.runtime.preemption import protect_forked_children
+from coterie.config.installed import install_advice
+from coterie.config.job import Job, parse_job
+from coterie.errors import EXIT_FAILED, CoterieError, quoted
+from coterie.machine.open_files import flush_open_files
+from coterie.machine.parent_process import die_with_parent
+from coterie.machine.torch_device import (
+    active_accelerator,
+    is_machine_error,
+    is_out_of_memory,
+    peak_bytes,
+)
+from coterie.machine.torch_import import reuse_freed_memory
+from coterie.scripts.ranks.backend.install import install_backend
+from coterie.scripts.ranks.contract import RankSetup, RunAccess
+from coterie.scripts.ranks.guards import RankGuards
+from coterie.scripts.ranks.link import AgentLink
+from coterie.scripts.ranks.restore.catch_up import SkippingFailed
+from coterie.scripts.ranks.restore.follow import following_training
+from coterie.scripts.user_loop.main_module import become_script, run_main
+from coterie.scripts.user_loop.script_seeds import ScriptSeeds
+from coterie.tracebacks import describe_error
+from coterie.training.random_state import repeatable
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.rank_messages import Fault
+
+MEMORY_INTERVAL_S = 1.0
+MAX_ERROR_CHARS = 2000
+# Gloo and the futures of DDP raise a plain RuntimeError when a peer is gone.
+NETWORK_WORDS = ("gloo/transport", "Gloo connect", "DistNetworkError", "DistBackendError")
+
+
+def main() -> None:
+    """Run the script, and tell the agent why it failed before other ranks can notice that."""
+    requests = os.fdopen(os.dup(0), "rb", buffering=0)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    if not (line := requests.readline()):
+        return
+    setup = TypeAdapter(RankSetup).validate_json(line)
+    die_with_parent(setup.agent_pid)
+    link = AgentLink(requests, setup.reports)
+    atexit.register(_report_end, link, os.getpid())  # It runs after the script's own handlers.
+    try:
+        with _as_rank(job := parse_job(setup.job), setup, link):
+            _execute(job)
+    except SystemExit as end:
+        if end.code:
+            link.report("error", error=f"the script ended with {end.code!r:.200}", fault="script")
+        raise
+    except Exception as error:
+        link.report("error", error=_with_remedy(error), fault=fault_of(error))
+        if isinstance(error, ImportError | FileNotFoundError):
+            link.report("lacks_file")
+        if not isinstance(error, CoterieError) and fault_of(error) != "network":
+            print(describe_error(error), file=sys.stderr)
+        sys.exit(EXIT_FAILED)
+
+
+def _with_remedy(error: Exception) -> str:
+    text = quoted(error)[:MAX_ERROR_CHARS]
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f"{text}. {install_advice(error.name)}"
+    return text
+
+
+def _report_end(link: AgentLink, pid: int) -> None:
+    if os.getpid() == pid:
+        flush_open_files()
+        link.report("ended")
+
+
+def fault_of(error: Exception) -> Fault:
+    """Return where the cause of an exception lies.
+
+    >>> [fault_of(each) for each in (FileNotFoundError(), OSError(), dist.DistNetworkError())]
+    ['script', 'machine', 'network']
+    """
+    if isinstance(error, SkippingFailed):
+        fault = fault_of(error.__cause__) if isinstance(error.__cause__, Exception) else "script"
+        return "skipping" if fault == "script" else fault
+    if isinstance(error, dist.DistError) or any(word in str(error) for word in NETWORK_WORDS):
+        return "network"
+    return "memory" if is_out_of_memory(error) else ("script", "machine")[is_machine_error(error)]
+
+
+@contextmanager
+def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
+    # The agent decides when to leave, so that all ranks can save first.
+    signal.signal(signal.SIGTERM, lambda *_: os.kill(setup.agent_pid, signal.SIGTERM))
+    protect_forked_children()
+    reuse_freed_memory()
+    inherit_backup_models()
+    install_backend(setup.network)
+    RankGuards(job, link).install()
+    threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()
+    if setup.rest_ratio:
+        _rest_after_steps(setup.rest_ratio)
+    # Ranks draw different numbers, as under torchrun, but the same ones in every attempt.
+    seeds = ScriptSeeds(job.seed, f"rank {setup.network.rank}")
+    with seeds.common():
+        seeds.separate()
+    with ExitStack() as stack:
+        if setup.access is not None:
+            stack.enter_context(_fetching(job, setup.access, link))
+        stack.enter_context(repeatable(job.deterministic))
+        stack.enter_context(following_training(link, setup.snapshots))
+        yield
+
+
+@contextmanager
+def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
+    from coterie.agents.files.run_files import RunFiles
+    from coterie.agents.shared_data import rank_data_access
+    from coterie.transport.fetch.client import FetchClient
+
+    run = access.endpoint, JoinKey.parse(access.key), access.name
+    with (
+        RunFiles(*run, Path(job.root), Path()),
+        rank_data_access(job, access.name, lambda: FetchClient(*run), link.warn),
+    ):
+        yield
+
+
+def _execute(job: Job) -> None:
+    assert job.script is not None
+    sys.path.append(os.getcwd())  # as for scripts with shared batches
+    become_script(path := job.script.locate(job.root), job.script.args)
+    run_main(path)
+
+
+def _report_memory(link: AgentLink, device: str) -> None:
+    own = f"cuda:{os.environ['LOCAL_RANK']}" if device == "cuda" else device
+    reported_bytes = 0
+    while True:
+        with suppress(OSError, RuntimeError):
+            is_used = device == "cpu" or active_accelerator()
+            if is_used and (num_bytes := peak_bytes(own)) > reported_bytes:
+                link.report("memory", num_bytes=(reported_bytes := num_bytes))
+        time.sleep(MEMORY_INTERVAL_S)
+
+
+def _rest_after_steps(rest_ratio: float) -> None:
+    """Imitate a slower machine where there are no control groups."""
+    last_s = 0.0
+
+    def rest(*_: object) -> None:
+        nonlocal last_s
+        time.sleep(rest_ratio * (time.process_time() - last_s) if last_s else 0.0)
+        last_s = time.process_time()
+
+    register_optimizer_step_post_hook(rest)

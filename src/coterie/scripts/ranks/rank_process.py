@@ -1,0 +1,148 @@
+"""An agent's handle of one rank's process: its environment, its output and its reports."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
+from typing import IO, Any
+
+import psutil
+from pydantic import TypeAdapter
+
+from coterie.errors import EXIT_FAILED
+from coterie.machine.resources import VISIBLE_GPUS_VARIABLE
+from coterie.scripts.ranks.contract import RankSetup
+from coterie.scripts.user_loop.script_output import OutputForwarder
+from coterie.transport.control.messages import ScriptOutput
+from coterie.transport.control.rank_messages import RankExit, RankSlot
+
+# With -P, files in the user's folder cannot shadow the modules that Coterie imports.
+RANK_COMMAND = (sys.executable, "-u", "-P", "-m", "coterie.scripts.ranks")
+READ_BYTES = 1 << 16
+DRAIN_S = 5.0  # A daemon that the script has started may keep its output open.
+FAILED_EXIT_S = 10.0  # A rank that has raised may wait for the other ranks while it exits.
+MAX_SUSPENDED_S = 60.0
+
+
+def torchrun_environment(setup: RankSetup, slot: RankSlot, num_nodes: int) -> dict[str, str]:
+    """Return the variables that torchrun would set for a rank."""
+    variables: dict[str, object] = {
+        **dict.fromkeys(("RANK", "ROLE_RANK"), slot.rank),
+        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), setup.network.world_size),
+        **{"LOCAL_RANK": slot.local_rank, "LOCAL_WORLD_SIZE": slot.local_world_size},
+        **{"GROUP_RANK": slot.node, "GROUP_WORLD_SIZE": num_nodes, "ROLE_NAME": "default"},
+        # Nothing listens there, because groups are formed through the run's own store.
+        **{"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 29500},
+        "TORCHELASTIC_RUN_ID": setup.job["name"],
+        "TORCHELASTIC_RESTART_COUNT": setup.network.attempt - 1,
+    }
+    if slot.gpus:
+        variables[VISIBLE_GPUS_VARIABLE] = ",".join(slot.gpus)
+    elif setup.device == "cpu":  # Otherwise, each rank of Trainer or Accelerate trains alone.
+        variables["ACCELERATE_USE_CPU"] = "true"
+    return {name: str(value) for name, value in variables.items()}
+
+
+class RankProcess:
+    """A running rank. Create it in the main thread, since it ends with its parent thread."""
+
+    def __init__(
+        self, setup: RankSetup, variables: Mapping[str, str], send: Callable[[ScriptOutput], None]
+    ) -> None:
+        self.rank = setup.network.rank
+        self.exit: RankExit | None = None  # set once all reports and output have been passed on
+        self._error: dict[str, Any] = {}
+        self._has_script_ended = False
+        self._failed_s, self._running_s = float("inf"), time.monotonic()
+        setup.reports.touch()
+        self._reports, self._partial_report = setup.reports.open("rb"), b""
+        self._popen = subprocess.Popen(
+            RANK_COMMAND,
+            bufsize=0,
+            env={"PYTHONHASHSEED": "0", **os.environ, **variables},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
+        )
+        self.request(TypeAdapter(RankSetup).dump_json(setup))
+        pipes = {"stdout": self._popen.stdout, "stderr": self._popen.stderr}
+        self._readers = [
+            threading.Thread(target=_forward, args=(pipe, name, send), daemon=True)
+            for name, pipe in pipes.items()
+        ]
+        for reader in self._readers:
+            reader.start()
+
+    def request(self, line: bytes) -> None:
+        """Send a line, unless the rank has ended."""
+        assert self._popen.stdin is not None
+        with suppress(OSError, ValueError):
+            self._popen.stdin.write(line + b"\n")
+
+    def poll(self) -> list[tuple[str, dict[str, Any]]]:
+        """Return the new reports, and set `exit` if they are the last ones."""
+        if self.exit is not None:
+            return []
+        code = self._popen.poll()
+        *lines, self._partial_report = (self._partial_report + self._reports.read()).split(b"\n")
+        reports = [(kind, fields) for kind, fields in map(json.loads, lines)]
+        for kind, fields in reports:
+            self._has_script_ended |= kind == "ended"
+            if kind == "error":
+                self._error, self._failed_s = fields, time.monotonic()
+        if code is not None or self._is_stuck():
+            self.close()
+            if self._error:
+                self.exit = RankExit(code=EXIT_FAILED, **self._error)
+            elif self._has_script_ended and code == -signal.SIGABRT:
+                self.exit = RankExit(code=0)  # Gloo's threads sometimes abort Python's shutdown.
+            else:
+                code = self._popen.returncode
+                self.exit = RankExit(code=code, fault="machine" if code < 0 else "script")
+        return reports
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the script has raised an exception, but its process has not ended yet."""
+        return bool(self._error) and self.exit is None
+
+    def kill(self) -> None:
+        """Kill the rank and the processes that it has started, such as its loaders' workers."""
+        if not self._reports.closed and hasattr(os, "killpg"):
+            with suppress(OSError):
+                os.killpg(self._popen.pid, signal.SIGKILL)
+        self._popen.kill()
+
+    def close(self) -> None:
+        """Kill the rank, and pass on the rest of its output."""
+        assert self._popen.stdin is not None
+        self.kill()
+        self._popen.wait()
+        while self._readers:
+            self._readers.pop().join(DRAIN_S)
+        self._popen.stdin.close()
+        self._reports.close()
+
+    def _is_stuck(self) -> bool:
+        now_s = time.monotonic()
+        if now_s > self._running_s + 1.0:
+            with suppress(psutil.Error):
+                if psutil.Process(self._popen.pid).status() != psutil.STATUS_STOPPED:
+                    self._running_s = now_s
+        return now_s > min(self._failed_s + FAILED_EXIT_S, self._running_s + MAX_SUSPENDED_S)
+
+
+def _forward(pipe: IO[bytes], stream: str, send: Callable[[ScriptOutput], None]) -> None:
+    with pipe, closing(OutputForwarder(send, stream)) as forwarder:
+        while data := pipe.read(READ_BYTES):
+            forwarder.write(data)
+            with suppress(OSError):  # The agent's own output is its log or its terminal.
+                os.write(1 if stream == "stdout" else 2, data)

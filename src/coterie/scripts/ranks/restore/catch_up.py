@@ -1,0 +1,249 @@
+"""Leads a restarted script to its saved position, and gives it the saved state there.
+
+A short training is repeated, which also rebuilds state that cannot be stored. A long one is
+skipped: the loop runs for the first step and the last batch of each epoch, so that the script still
+does whatever depends on the epoch, such as replacing its optimizer.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import weakref
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from coterie.errors import CheckpointError
+from coterie.scripts.ranks.contract import RankLink
+from coterie.scripts.ranks.restore.assign import MISSING, Assignment
+from coterie.scripts.ranks.restore.capture import TRAINED, Capture, State, digest_of, is_dense
+from coterie.scripts.ranks.restore.generators import write_generator
+from coterie.scripts.ranks.restore.loops import (
+    finished_loops,
+    holds_results,
+    loop_indices,
+    outermost_iterator,
+    script_frames,
+)
+from coterie.scripts.ranks.restore.observe import Batches, Training
+from coterie.scripts.ranks.restore.peers import Peers
+from coterie.scripts.ranks.restore.position import LoaderPass, Position, order_sources
+from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.ranks.restore.script_state import ScriptState
+from coterie.scripts.ranks.restore.snapshots import Beginning, RankRecord, StoredSnapshot
+
+MAX_REPEATED_S = 30.0
+MAX_RELOADED_S = 600.0  # Persistent workers must load every batch to reach their random state.
+MAX_NAMES = 8
+
+REPEATING_WARNING = (
+    "Coterie cannot skip the finished batches of this script, so it repeats {num:,} steps without "
+    "showing their output. To restart faster, take the batches from one loader in a `for` "
+    "statement, or let the script load its own checkpoint."
+)
+SKIPPING_WARNING = (
+    "The script passes over its finished epochs with its output hidden and its files protected. "
+    "Ignore any metrics that it sends to a tracker for those epochs."
+)
+LOST_WARNING = (
+    "Coterie could not restore {names}. If training depends on these values, the result differs "
+    "from that of an uninterrupted run. Keep such state in numbers, tensors, lists or dicts."
+)
+OTHER_DATA_WARNING = (
+    "The restored epoch has other batches than before the restart, so samples may be repeated, "
+    "skipped or augmented differently. Keep the data unchanged, seed its random generators, and "
+    "turn off `persistent_workers`."
+)
+OTHER_END_WARNING = (
+    "Repeating the last steps before the checkpoint did not give its weights, because a setting "
+    "has changed or training is not deterministic. Training continues from the checkpoint's "
+    "weights and optimizer state, with the other variables of the repeated steps."
+)
+
+
+class Diverged(BaseException):
+    """The script does not do what it did before. Its `except Exception` must not hide that."""
+
+
+class SkippingFailed(CheckpointError):
+    """Skipping did not lead to the saved position, but repeating the finished steps may."""
+
+
+def weights_digest(training: Training) -> str:
+    """Return a digest of the model's parameters."""
+    digests = "".join(digest_of(each) for each in training.model.parameters() if is_dense(each))
+    return digest_of(torch.tensor([*digests.encode()], device="cpu"))
+
+
+def final_roots(training: Training) -> dict[str, Any]:
+    """Return the optimizer state that the last snapshot stores beside the weights."""
+    states = [
+        [each.state.get(p, {}) for group in each.param_groups for p in group["params"]]
+        for each in training.stepped
+    ]
+    return {TRAINED: states}
+
+
+def part_for(rank: int, snapshot: StoredSnapshot, may_skip: bool) -> dict[str, Any]:
+    """Return what a rank needs to catch up."""
+    record, first = snapshot.records[rank], snapshot.records[0]
+    positions = [Position(**each["position"]) for each in snapshot.records]
+    counts = [[[*passes.values()] for passes in each.num_batches.values()] for each in positions]
+    are_alike = all(each == counts[0] for each in counts)
+    return {
+        "record": {**record, "training_s": first["training_s"]},
+        "tensors": {digest: snapshot.tensors[digest] for digest in record["digests"]},
+        "can_skip": may_skip and are_alike and all(each.can_skip for each in positions),
+        "end": snapshot.end,
+    }
+
+
+class CatchUp:
+    """One rank's way from its first batch to the step of a snapshot."""
+
+    def __init__(
+        self, part: dict[str, Any], training: Training, link: RankLink, quiet: QuietScript
+    ) -> None:
+        self.record = record = RankRecord(**part["record"])
+        self.beginning = Beginning(**record.beginning)
+        self.state: ScriptState | None = None  # is set when the script requests its first batch
+        self.is_skipping = self._has_arrived = False
+        self._training, self._link, self._quiet = training, link, quiet
+        self._position, self._target = Position(**record.position), LoaderPass(**record.source)
+        self._saved, self._end = State(record.nodes, part["tensors"]), part["end"]
+        self._can_skip: bool = part["can_skip"]
+        self.num_steps: int = self._end["num_steps"] if self._end else self._position.num_steps
+        self._num_last_fetched: int = self._end["num_fetched"] if self._end else 0
+        self._batches = weakref.WeakValueDictionary[LoaderPass, Batches]()
+        self._filler = MISSING  # stands for the batches that the script does not see
+        gc.freeze()  # The search for a loop's iterator then ignores all imported objects.
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the script has taken the last step that the snapshot covers."""
+        return self._has_arrived and self._training.position.num_steps >= self.num_steps
+
+    @property
+    def has_other_weights(self) -> bool:
+        """Whether the script has loaded other weights than those with which the run began."""
+        has_loaded = self._training.has_loaded_weights
+        return has_loaded and weights_digest(self._training) != self.beginning.weights_digest
+
+    def begin(self, peers: Peers) -> bool:
+        """Begin to catch up, or return False if the script has loaded its own checkpoint."""
+        if any(
+            peers.share(self.has_other_weights or loop_indices(False) != self.beginning.indices)
+        ):
+            return False
+        is_long = self.record.training_s > MAX_REPEATED_S and self._position.num_steps > 1
+        self.is_skipping = is_long and self._can_skip
+        if self.is_skipping:
+            self._link.warn(SKIPPING_WARNING)
+        elif is_long:
+            self._link.warn(REPEATING_WARNING.format(num=self.num_steps))
+        self.state = ScriptState(self._training, is_restoring=True)
+        self._quiet.begin(self.beginning.unix_time_s, self.is_skipping)
+        return True
+
+    def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
+        """Give the pass of the saved position the order that it had."""
+        if self.state is None:  # The script may yet turn out to continue from its own checkpoint.
+            return
+        if source.name == self._target.name and (order := self._target.order):
+            generators, samplers = order_sources(loader)
+            for name in generators.keys() & order["generators"].keys():
+                write_generator(generators[name], order["generators"][name])
+            for sampler, epoch in zip(samplers, order["epochs"], strict=False):
+                sampler.epoch = epoch
+
+    def before_batch(self, source: LoaderPass) -> None:
+        """Restore the state if the script has reached the saved position."""
+        target = self._target
+        is_there = (source.name, source.num_fetched) == (target.name, target.num_fetched)
+        if is_there and not self._has_arrived:
+            self._arrive(source)
+        if not self.is_trailing(source):
+            self.settle()
+
+    def is_trailing(self, source: LoaderPass) -> bool:
+        """Return whether the next batch is one that followed the last step of a finished run."""
+        is_last_pass = self.is_complete and source is self._training.source
+        return is_last_pass and source.num_fetched < self._num_last_fetched
+
+    def fetch(self, batches: Batches) -> Any:
+        """Return the next batch of a pass."""
+        source = batches.source
+        if self.is_skipping and self.state and (num_batches := self._num_batches(source)):
+            self._batches[source] = batches
+            if source.num_fetched >= num_batches:
+                raise StopIteration
+            if not source.num_fetched and source.name != self._target.name:
+                self.state.reset_numbers()
+            if self._filler is not MISSING:
+                return copy.copy(self._filler)
+        return next(batches.inner)
+
+    def after_step(self) -> None:
+        """Check that the script is on its way, and skip the batches that it need not see."""
+        source = self._training.source
+        if self._has_arrived:
+            return
+        if source is None or not self._num_batches(source):
+            raise Diverged("it trains on other batches than before")
+        num_wanted = self._num_batches(source) - 1
+        if source.num_fetched >= num_wanted or (batches := self._batches.get(source)) is None:
+            return
+        if (outer := outermost_iterator(batches, source.num_generators or 0)) is None:
+            raise Diverged("its loop cannot be advanced")
+        reloads = source.keeps_workers and self.record.training_s <= MAX_RELOADED_S
+        if source.name != self._target.name and not reloads:
+            self._filler = next(batches.inner, MISSING)
+        while source.num_fetched < num_wanted and next(outer, MISSING) is not MISSING:
+            pass
+        self._filler = MISSING
+
+    def settle(self) -> None:
+        """Load the final weights once all steps have been repeated, unless they are equal."""
+        if not self.is_complete or (end := self._end) is None:
+            return
+        self._end, training = None, self._training
+        if end["weights_digest"] not in (None, weights_digest(training)):
+            training.model.load_state_dict(end["weights"], strict=False)
+            roots, saved = final_roots(training), State(end["nodes"], end["tensors"])
+            Assignment(Capture(roots), saved, training.device).restore(TRAINED, roots[TRAINED])
+            self._link.warn(OTHER_END_WARNING)
+
+    def failure(self, cause: str) -> CheckpointError:
+        """Return the error for a script that has not reached the saved position."""
+        if self.is_skipping:
+            return SkippingFailed(f"The script could not skip its finished steps, because {cause}.")
+        return CheckpointError(
+            f"The restarted script did not reach step {self.num_steps:,} of its checkpoint, "
+            f"because {cause}. Resume with the same script, data and batch size, or start a new "
+            "run."
+        )
+
+    def _num_batches(self, source: LoaderPass) -> int:
+        return self._position.num_batches.get(source.key, {}).get(source.number, 0)
+
+    def _arrive(self, source: LoaderPass) -> None:
+        record, target, training = self.record, self._target, self._training
+        if self.state is None or loop_indices(source.num_fetched > 0) != record.indices:
+            raise Diverged("its loops have other indices than before")
+        if self.is_skipping and finished_loops() != record.finished_loops:
+            raise Diverged("it is in another loop than before")
+        if source.first_digest != target.first_digest:
+            self._link.warn(OTHER_DATA_WARNING)
+        lost, replaced = self.state.restore(self._saved)
+        if self.is_skipping and any(holds_results(each, replaced) for each in script_frames()):
+            raise Diverged("it trains within an expression such as `total += train()`")
+        if lost and self.is_skipping:  # Repeated steps have rebuilt those values.
+            names = [f"`{name}`" for name in lost[:MAX_NAMES]] + ["others"] * bool(lost[MAX_NAMES:])
+            self._link.warn(LOST_WARNING.format(names=", ".join(names)))
+        source.num_trained, source.first_step = target.num_trained, target.first_step
+        training.position = self._position
+        training.source = LoaderPass(**record.previous) if record.previous else source
+        self._quiet.end_skipping()
+        self.is_skipping, self._has_arrived = False, True

@@ -1,0 +1,352 @@
+"""Follows the script of a rank: reports its progress, and saves, restores and stops it."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import time
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+from coterie.errors import CheckpointError
+from coterie.machine.torch_internals import has_used_join
+from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S, Limits
+from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
+from coterie.scripts.ranks.restore.capture import Capture, is_dense
+from coterie.scripts.ranks.restore.catch_up import (
+    CatchUp,
+    Diverged,
+    final_roots,
+    part_for,
+    weights_digest,
+)
+from coterie.scripts.ranks.restore.generators import read_generator
+from coterie.scripts.ranks.restore.loops import loop_indices
+from coterie.scripts.ranks.restore.observe import Batches, Training
+from coterie.scripts.ranks.restore.peers import Peers
+from coterie.scripts.ranks.restore.position import LoaderPass, batch_digest, order_sources
+from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.ranks.restore.saving import MAX_MISSED, SAVE_WARNING, Saver, Schedule
+from coterie.scripts.ranks.restore.script_state import ScriptState
+from coterie.scripts.ranks.restore.snapshots import (
+    Beginning,
+    SnapshotWriter,
+    StoredSnapshot,
+    weights_of,
+)
+from coterie.training.serialization import check_weights
+
+MAX_STEPS_LATE = 10  # A loop that takes no batch for this long is stopped without a meeting.
+
+NOT_SAVED = "Coterie does not save this script's state, because {cause}."
+NO_WRAPPER = "it does not wrap its model in DistributedDataParallel itself"
+NO_LOADER = "its training loop takes no batches from a DataLoader"
+SHARDED = "its ranks hold different parts of the model"
+SEVERAL_TRAININGS = "it trains several models one after the other"
+UNEVEN = "its ranks may not take the same steps"
+OWN_CHECKPOINT = "it loads its own checkpoint"
+OWN_CHECKPOINT_WARNING = (
+    "The script has loaded its own checkpoint, so it continues from there as under torchrun. "
+    "Coterie's checkpoint is not used, and steps are counted from 0."
+)
+FINISHED_WARNING = (
+    "The script had already finished training, so its output was not shown again and its files "
+    "are unchanged. Raise its number of epochs to train further."
+)
+NO_EPOCHS_WARNING = (
+    "Coterie cannot count the epochs of a script that takes no batches from a DataLoader. Limit "
+    "the run with `until.steps` or `until.minutes` instead."
+)
+OTHER_SCRIPT_ERROR = (
+    "The checkpoint belongs to a script that trains with DistributedDataParallel on a DataLoader, "
+    "but the restarted script did not. Resume with the same script, or start a new run."
+)
+
+
+@contextlib.contextmanager
+def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[None]:
+    """Follow the script that runs within the block. A stopped script ends with SystemExit(0).
+
+    Raises:
+        CheckpointError: The restarted script does not reach the position of its snapshot.
+    """
+    follower, pid = _Follower(link, settings), os.getpid()
+    error: BaseException | None = None
+    try:
+        with follower.training.observed(follower):
+            yield
+    except BaseException as raised:
+        error = None if isinstance(raised, SystemExit) and not raised.code else raised
+        raise
+    finally:
+        if os.getpid() == pid:
+            with contextlib.closing(follower.writer):
+                follower.finish(error)
+
+
+class _Follower:
+    def __init__(self, link: RankLink, settings: SnapshotSettings) -> None:
+        self.training, self.writer = Training(), SnapshotWriter(link, settings.folder)
+        self._link, self._settings, self._limits = link, settings, Limits(settings.until)
+        self._is_first = os.environ.get("RANK", "0") == "0"
+        self._world_size = int(os.environ.get("WORLD_SIZE", 1))
+        self._peers: Peers | None = None
+        self._saver: Saver | None = None
+        self._catch_up: CatchUp | None = None
+        self._stored_weights: dict[str, torch.Tensor] = {}
+        self._quiet = QuietScript() if settings.is_restoring else None  # is set while restoring
+        self._cause = ""  # for which the state is not saved
+        self._report_at_s = 0.0
+        self._is_stopped = False
+
+    # -- what the script does ---------------------------------------------------------------------
+
+    def on_model(self, wrapper: DistributedDataParallel, is_from_script: bool) -> None:
+        if not is_from_script:
+            self._give_up(NO_WRAPPER)
+        elif self.training.position.num_steps:
+            self._give_up(SEVERAL_TRAININGS)
+        elif wrapper.process_group.size() != dist.get_world_size() or not self._is_model_whole:
+            self._give_up(SHARDED)
+        elif self._peers is None:
+            self._peers = Peers()
+            if self._quiet is not None:
+                part = self._receive_snapshot(self._peers)
+                self._catch_up = CatchUp(part, self.training, self._link, self._quiet)
+
+    def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
+        if self._catch_up is not None:
+            self._catch_up.before_pass(source, loader)
+        if not self._cause and torch.is_grad_enabled():
+            with contextlib.suppress(Exception):
+                generators, samplers = order_sources(loader)
+                states = {name: read_generator(each) for name, each in generators.items()}
+                source.order = {"generators": states, "epochs": [int(s.epoch) for s in samplers]}
+
+    def fetch(self, batches: Batches) -> Any:
+        source = batches.source
+        if not self.training.position.num_steps and not source.num_fetched:
+            self._begin(source)
+        if self._catch_up is not None:
+            self._stop_if_requested()
+            self._catch_up.before_batch(source)
+        is_repeated = self._catch_up is not None and self._catch_up.is_trailing(source)
+        if not is_repeated and self._is_training_batch(source):
+            self._finish_catching_up()
+            if self._quiet is None:
+                self._between_steps(source)
+        batch = self._catch_up.fetch(batches) if self._catch_up else next(batches.inner)
+        if not source.num_fetched and source.order:
+            with contextlib.suppress(Exception):
+                source.first_digest = batch_digest(batch)
+        return batch
+
+    def before_step(self) -> None:
+        if self._quiet is not None:
+            self._step_while_restoring()
+        if self._quiet is None and self._is_first and not self._is_stopped:
+            if reason := self._limits.reached({"steps": self.training.position.num_steps}):
+                self._stop(reason)
+            if self._saver is None or self._saver.num_steps_late > MAX_STEPS_LATE:
+                self._stop_if_requested()
+
+    def after_step(self) -> None:
+        training = self.training
+        training.has_loaded_weights = False
+        if self._catch_up is not None:
+            self._catch_up.after_step()
+            return
+        if self._saver is None or training.source is None:
+            self._give_up(NO_LOADER if self._peers else NO_WRAPPER)
+        elif not training.source.is_even and any(map(has_used_join, training.wrappers())):
+            self._give_up(UNEVEN)
+        is_first_step = training.position.num_steps == 1
+        if is_first_step and training.source is None and "epochs" in self._limits.until:
+            self._link.warn(NO_EPOCHS_WARNING)
+        if time.monotonic() >= self._report_at_s:
+            self._report()
+
+    def finish(self, error: BaseException | None) -> None:
+        if self._quiet is not None:
+            self._end_while_restoring(error)
+        elif not self._is_stopped and self.training.position.num_steps:
+            if error is None:
+                self._save_end()
+            with contextlib.suppress(RuntimeError):  # A failed GPU cannot return the loss.
+                self._report()
+
+    # -- saving and stopping ----------------------------------------------------------------------
+
+    @property
+    def _is_model_whole(self) -> bool:
+        return bool(self.training.modules) and all(map(is_dense, self.training.model.parameters()))
+
+    def _is_training_batch(self, source: LoaderPass) -> bool:
+        """Return whether the script is about to get a batch on which it will probably train."""
+        if source is self.training.source:
+            return source.num_fetched != source.length
+        is_known = source.key in self.training.position.num_batches
+        previous = self.training.source
+        return is_known and not source.num_fetched and previous is not None and previous.is_closed
+
+    def _begin(self, source: LoaderPass) -> None:
+        """Record the state before a pass that may be the first training pass."""
+        if self._peers is None or self._cause or not torch.is_grad_enabled():
+            return
+        if self._catch_up is not None:
+            if source.name == self._catch_up.beginning.source:
+                self._begin_catching_up(self._catch_up, self._peers)
+            return
+        try:
+            digest = weights_digest(self.training)
+            beginning = Beginning(source.name, loop_indices(False), digest, time.time())
+            self._start_saving(ScriptState(self.training), beginning, training_s=0.0)
+        except Exception as error:
+            self._give_up(f"it cannot be read ({error})")
+
+    def _start_saving(self, state: ScriptState, beginning: Beginning, training_s: float) -> None:
+        assert self._peers is not None
+        now_s, num_steps = time.monotonic(), self.training.position.num_steps
+        schedule = Schedule(self._settings.every_s, now_s, num_steps)
+        parts = self.training, self._peers, self._link, self.writer
+        self._saver = Saver(*parts, state, beginning, schedule, now_s - training_s, num_steps)
+
+    def _give_up(self, cause: str) -> None:
+        self._cause, self._saver = self._cause or cause, None
+
+    def _between_steps(self, source: LoaderPass) -> None:
+        training, saver, reason = self.training, self._saver, ""
+        if self._is_stopped:
+            raise SystemExit(0)  # The script has caught the first one.
+        if self._limits.until:
+            num_epochs = training.num_epochs(is_pass_over=source is not training.source) or 0
+            done = {"steps": training.position.num_steps, "epochs": num_epochs}
+            reason = self._limits.reached(done)
+        if saver is not None and (reason or saver.num_steps_late >= 0):
+            requested = INTERRUPTED if self._link.is_stop_requested else ""
+            # If a rank is lost, the script's own collectives report that.
+            with contextlib.suppress(RuntimeError, ValueError):
+                if agreed := saver.meet(source, reason or requested):
+                    self._stop(agreed)
+            if saver.schedule.num_missed >= MAX_MISSED:
+                self._give_up(UNEVEN)
+        if reason and self._is_first:
+            self._stop(reason)
+
+    def _stop_if_requested(self) -> None:
+        if self._link.is_stop_requested:
+            self._stop(INTERRUPTED)
+
+    def _stop(self, reason: str) -> NoReturn:
+        self._is_stopped = True
+        if self._quiet is None:
+            self._report()
+            if self.training.position.num_steps != (self._saver.saved_step if self._saver else 0):
+                self._save_end()
+        if self._is_first:
+            self._link.report_stop(reason)
+        raise SystemExit(0)
+
+    def _save_end(self) -> None:
+        training, num_steps, end = self.training, self.training.position.num_steps, None
+        if not self._is_first or not self._is_model_whole or self._cause == SHARDED:
+            return
+        try:
+            if self._saver is not None and training.source is not None:
+                # Training must not continue from weights that were loaded for a final evaluation.
+                digest = None if training.has_loaded_weights else weights_digest(training)
+                state = Capture(final_roots(training)).changes()
+                end = {"nodes": state.nodes, "tensors": state.tensors}
+                end |= {"num_steps": num_steps, "weights_digest": digest}
+                end["num_fetched"] = training.source.num_fetched
+            self.writer.write_end(training.model, num_steps, end)
+        except Exception as error:
+            self._link.warn(SAVE_WARNING.format(error=error))
+
+    def _report(self) -> None:
+        self._report_at_s = time.monotonic() + PROGRESS_INTERVAL_S
+        if not self._is_first:
+            return
+        training, position, size = self.training, self.training.position, self._world_size
+        progress = RankProgress(
+            num_steps=position.num_steps,
+            num_samples=None if position.num_samples is None else position.num_samples * size,
+            num_epochs=training.num_epochs(bool(training.source and training.source.is_closed)),
+            global_batch_size=position.step_samples * size or None,
+            loss=training.loss,
+            why_not_restorable=self._cause and NOT_SAVED.format(cause=self._cause),
+        )
+        self._link.report_progress(progress)
+
+    # -- restoring --------------------------------------------------------------------------------
+
+    def _receive_snapshot(self, peers: Peers) -> Any:
+        if (folder := self._settings.restore_folder) is None:
+            return peers.scatter(lambda _: None)
+        snapshot = StoredSnapshot.read(folder)
+        if (num := len(snapshot.records)) != peers.size:
+            raise CheckpointError(
+                f"The checkpoint has {num} ranks, but the run has {peers.size}. Resume with "
+                f"--ranks {num}, or start a new run."
+            )
+        self.writer.keep(folder)
+        self._stored_weights = snapshot.weights
+        return peers.scatter(lambda rank: part_for(rank, snapshot, self._settings.may_skip))
+
+    def _begin_catching_up(self, catch_up: CatchUp, peers: Peers) -> None:
+        if self._is_first:
+            check_weights(weights_of(self.training.model), self._stored_weights)
+        if not catch_up.begin(peers):
+            self._step_aside()
+
+    def _step_while_restoring(self) -> None:
+        if self._catch_up is not None and self._catch_up.state is not None:
+            self._finish_catching_up()
+        elif self._catch_up is not None and self._catch_up.has_other_weights:
+            self._step_aside()
+        else:
+            raise Diverged("it trains on other batches than before")
+
+    def _step_aside(self) -> None:
+        self._end_restoring()
+        self._give_up(OWN_CHECKPOINT)
+        self._link.warn(OWN_CHECKPOINT_WARNING)
+
+    def _finish_catching_up(self) -> None:
+        if (catch_up := self._catch_up) is not None and catch_up.is_complete and catch_up.state:
+            catch_up.settle()
+            self._end_restoring()
+            if not self._cause:
+                self._start_saving(catch_up.state, catch_up.beginning, catch_up.record.training_s)
+
+    def _end_restoring(self) -> None:
+        if self._quiet is not None:
+            self._quiet.close()
+        self._quiet, self._catch_up, self._stored_weights = None, None, {}
+        gc.unfreeze()
+
+    def _end_while_restoring(self, error: BaseException | None) -> None:
+        catch_up = self._catch_up
+        if self._quiet is not None and catch_up is not None:
+            self._quiet.put_back(catch_up.beginning.unix_time_s)
+        self._end_restoring()
+        is_skipping = catch_up is not None and catch_up.is_skipping
+        is_from_skipping = is_skipping and not isinstance(error, KeyboardInterrupt)
+        if self._is_stopped or not (isinstance(error, Diverged | None) or is_from_skipping):
+            return
+        if catch_up is None:
+            raise CheckpointError(OTHER_SCRIPT_ERROR)
+        if catch_up.is_complete:
+            self._link.warn(FINISHED_WARNING)
+        elif catch_up.state is None and catch_up.has_other_weights:
+            self._link.warn(OWN_CHECKPOINT_WARNING)
+            self._save_end()
+        else:
+            cause = str(error) if isinstance(error, Diverged) else f"it raised {error!r}"
+            raise catch_up.failure(cause if error else "it ended earlier") from error

@@ -1,0 +1,127 @@
+"""Finds out where a running script is within its loops, and which iterator its loop consumes."""
+
+from __future__ import annotations
+
+import dis
+import gc
+import inspect
+import itertools
+from collections.abc import Collection, Iterator
+from types import CellType, FrameType, GeneratorType
+from typing import Any
+
+from coterie.scripts.user_loop.script_variables import for_loops, is_own_frame
+
+MAX_WRAPPERS = 20
+_COLLECTING = ("LIST_APPEND", "MAP_ADD", "SET_ADD")
+_STATEMENT_ENDS = ("STORE_", "POP_", "FOR_ITER", "RETURN_", "JUMP_BACKWARD")
+
+
+def script_frames() -> list[FrameType]:
+    """Return the running frames of the user's code, beginning with the innermost one."""
+    frames, frame = [], inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "runpy":
+        if is_own_frame(frame):
+            frames.append(frame)
+        frame = frame.f_back
+    return frames
+
+
+def count_generators(frame: FrameType | None) -> int | None:
+    """Return through how many generators a `for` statement of the script requests an item.
+
+    `frame` makes the request. The result is None for other requests, such as `next(iterator)`.
+    """
+    num = 0
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        num, frame = num + 1, frame.f_back
+    return num if frame and is_own_frame(frame) and next_targets(frame) else None
+
+
+def next_targets(frame: FrameType) -> list[str]:
+    """Return the names that a frame is about to assign, if its `for` statement awaits an item."""
+    loops = for_loops(frame.f_code).items()
+    return next((names for offsets, names in loops if offsets.start == frame.f_lasti), [])
+
+
+def loop_indices(has_had_batch: bool) -> list[int]:
+    """Return the integer variables of the script's running `for` statements.
+
+    Before the first batch, the variables of the loop over batches are left over from other loops.
+    """
+    return [
+        value
+        for frame in script_frames()
+        for offsets, names in for_loops(frame.f_code).items()
+        if frame.f_lasti in offsets and (has_had_batch or frame.f_lasti != offsets.start)
+        for value in map(frame.f_locals.get, names)
+        if type(value) is int
+    ]
+
+
+def finished_loops() -> list[int]:
+    """Return how many loops lie behind each running frame. Most edits leave that unchanged."""
+    return [
+        sum(
+            "JUMP_BACKWARD" in each.opname and each.offset < frame.f_lasti
+            for each in dis.get_instructions(frame.f_code)
+        )
+        for frame in script_frames()
+    ]
+
+
+def holds_results(frame: FrameType, replaced: Collection[str]) -> bool:
+    """Return whether an unfinished expression holds values that no assignment can reach.
+
+    In `total += train()`, Python has read `total` before the call. `replaced` has the names of the
+    variables, attributes and keys that have just been given other values.
+    """
+    instructions = list(dis.get_instructions(frame.f_code))
+    for each, jump in itertools.pairwise(instructions):
+        is_comprehension = each.opname in _COLLECTING and jump.opname == "JUMP_BACKWARD"
+        if is_comprehension and jump.argval <= frame.f_lasti < jump.offset:
+            return True
+    if frame.f_code.co_flags & inspect.CO_GENERATOR and count_generators(frame) is None:
+        return True  # as in `sum(train() for _ in epochs)`
+    if next_targets(frame):
+        return False
+    *earlier, call = (each for each in instructions if each.offset <= frame.f_lasti)
+    is_indexed = False  # A constant is a key only if an item is read after it.
+    for each in reversed(earlier):
+        is_indexed |= each.opname == "BINARY_SUBSCR" or each.argrepr == "[]"
+        if each.opname in ("LOAD_CONST", "LOAD_SMALL_INT") and not is_indexed:
+            continue
+        names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        is_outside = "LOAD_" in each.opname and _start_of(each) < _start_of(call)
+        if is_outside and any(str(name) in replaced for name in names):
+            return True
+        if each.opname.startswith(_STATEMENT_ENDS):
+            break
+    return False
+
+
+def _start_of(instruction: dis.Instruction) -> tuple[int, int]:
+    place = instruction.positions or dis.Positions()
+    return place.lineno or 0, place.col_offset or 0
+
+
+def outermost_iterator(iterator: Iterator[Any], num_generators: int) -> Iterator[Any] | None:
+    """Return the iterator that wraps this one, or None if it cannot be found with certainty.
+
+    Advancing the result also advances `enumerate`, `zip`, `islice` and progress bars.
+
+    >>> batches = iter(["a", "b"])
+    >>> pairs = enumerate(batch for _, batch in zip(range(9), batches))
+    >>> outermost_iterator(batches, num_generators=1) is pairs
+    True
+    """
+    for _ in range(MAX_WRAPPERS):
+        holders = gc.get_referrers(iterator)
+        if indirect := [each for each in holders if type(each) in (tuple, CellType)]:
+            holders += gc.get_referrers(*indirect)
+        wrappers = {id(each): each for each in holders if hasattr(type(each), "__next__")}
+        if len(wrappers) != 1:
+            return None if wrappers or num_generators else iterator
+        (iterator,) = wrappers.values()
+        num_generators -= isinstance(iterator, GeneratorType)
+    return None

@@ -1,0 +1,194 @@
+"""Hides the output of a script that passes over finished epochs, and protects its files.
+
+Files that exist are neither changed nor deleted. New files are real, because the script or a
+compiler may read them again.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import io
+import os
+import shutil
+import sys
+import tempfile
+import time
+import weakref
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+
+from coterie.scripts.ranks.restore.observe import patched
+from coterie.scripts.user_loop.script_variables import is_own_frame
+
+_open, _remove = io.open, os.remove
+
+
+class QuietScript:
+    """Watches a script's files from its first line, and silences it from `begin` to `close`."""
+
+    def __init__(self) -> None:
+        self._pid, self._started_s = os.getpid(), time.time()
+        self._is_quiet = self._is_skipping = False
+        self._files = weakref.WeakKeyDictionary[Any, str]()  # are open for writing
+        self._silenced: list[tuple[weakref.ref[Any], int]] = []  # with a copy of the descriptor
+        self._created: dict[str, bool] = {}  # whether each is a result rather than a cache
+        self._backups: dict[str, tuple[Any, float]] = {}  # with the time of the last change
+        self._stack = stack = contextlib.ExitStack()
+        replacements: list[tuple[Any, tuple[str, ...], Any]] = [
+            (builtins, ("open",), self._open),
+            (io, ("open",), self._open),
+            (torch, ("save",), self._save),
+            (safetensors.torch, ("serialize_file",), self._save),
+            (os, ("remove", "unlink", "rmdir"), self._delete),
+            (shutil, ("rmtree",), self._delete),
+            (os, ("rename", "replace"), self._move),
+            (os, ("link", "symlink"), self._link),
+            (os, ("mkdir",), self._make_folder),
+        ]
+        for owner, names, replacement in replacements:
+            for name in names:
+                stack.enter_context(patched(owner, name, replacement))
+
+    def put_back(self, trained_since_s: float) -> None:
+        """Put back the results of training that the restarted script has overwritten."""
+        for file in list(self._files):
+            _flush(file)
+        while self._backups:
+            path, (backup, changed_s) = self._backups.popitem()
+            if changed_s < trained_since_s:
+                self._created[path] = False
+                continue
+            with contextlib.suppress(OSError), _open(path, "wb") as file:
+                backup.seek(0)
+                shutil.copyfileobj(backup, file)
+
+    def begin(self, trained_since_s: float, is_skipping: bool) -> None:
+        """Silence the script. Its new files are kept only if it repeats every step."""
+        self.put_back(trained_since_s)
+        if is_skipping:
+            self._created.clear()
+        for file, path in list(self._files.items()):
+            if not file.closed and self._is_protected(path):
+                self._silence(file)
+        self._flush_output()
+        for descriptor in (1, 2):
+            self._silence(self._stack.enter_context(_open(descriptor, "wb", closefd=False)))
+        self._is_quiet, self._is_skipping = True, is_skipping
+
+    def end_skipping(self) -> None:
+        """Delete the results that the script has written while it had the wrong weights."""
+        for path, is_result in self._created.items() if self._is_skipping else ():
+            if is_result and not any(p == path and not f.closed for f, p in self._files.items()):
+                with contextlib.suppress(OSError):  # Folders stay, for the epochs to come.
+                    _remove(path)
+        self._is_skipping = False
+
+    def close(self) -> None:
+        """Let the script print and write again."""
+        self.end_skipping()
+        self._flush_output()
+        self._is_quiet = False
+        for reference, real in self._silenced:
+            if (file := reference()) is not None and not file.closed:
+                _flush(file)
+                os.dup2(real, file.fileno(), inheritable=file.fileno() <= 2)
+                with contextlib.suppress(OSError):
+                    file.seek(0, os.SEEK_END)
+            os.close(real)
+        self._silenced.clear()
+        self._stack.close()
+
+    def _flush_output(self) -> None:
+        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+            _flush(stream)
+
+    def _silence(self, file: Any) -> None:
+        for entry in list(self._silenced):
+            if getattr(entry[0](), "closed", True):
+                self._silenced.remove(entry)
+                os.close(entry[1])
+        self._silenced.append((weakref.ref(file), os.dup(file.fileno())))
+        with tempfile.TemporaryFile() as sink:  # Unlike the null device, it supports `fsync`.
+            os.dup2(sink.fileno(), file.fileno(), inheritable=file.fileno() <= 2)
+
+    def _path(self, file: Any) -> str:
+        """Return the absolute path, or "" for a descriptor and within a loader's worker."""
+        is_named = isinstance(file, str | bytes | os.PathLike) and os.getpid() == self._pid
+        return os.path.abspath(os.fsdecode(file)) if is_named else ""
+
+    def _is_protected(self, path: str) -> bool:
+        is_new = any(str(each) in self._created for each in (path, *Path(path).parents))
+        return os.path.lexists(path) and not is_new
+
+    def _may_write(self, path: str, truncates: bool, is_result: bool = False) -> bool:
+        if path and not os.path.lexists(path):
+            is_visible = Path(path).is_relative_to(Path.cwd()) and f"{os.sep}." not in path
+            self._created[path] = is_result or is_visible
+        if not self._is_protected(path) or not os.path.isfile(path):
+            return True
+        changed_s = os.path.getmtime(path)
+        if truncates and not self._is_quiet and changed_s < self._started_s:
+            with contextlib.suppress(OSError), _open(path, "rb") as file:
+                backup = self._stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+                shutil.copyfileobj(file, backup)
+                if os.path.getmtime(path) == changed_s:  # Another rank may have truncated it.
+                    self._backups[path] = backup, changed_s
+        return not self._is_quiet
+
+    def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        if "r" in mode or options.get("opener") or not (path := self._path(file)):
+            return original(file, mode, *args, **options)
+        if self._may_write(path, "w" in mode, is_own_frame(sys._getframe(2))):
+            opened = original(file, mode, *args, **options)
+            if os.path.isfile(path):
+                self._files[opened] = path
+        else:
+            opened = original(file, mode, *args, **{**options, "opener": _open_unchanged})
+            self._silence(opened)
+        return opened
+
+    def _save(self, original: Any, /, *args: Any, **options: Any) -> None:
+        path = self._path(args[1] if len(args) > 1 else options.get("f"))
+        if self._may_write(path, truncates=True, is_result=True):
+            original(*args, **options)
+
+    def _delete(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
+        if not self._is_quiet or options.get("dir_fd") is not None:
+            original(path, *args, **options)
+        elif not self._is_protected(self._path(path)):
+            with contextlib.suppress(FileNotFoundError):
+                original(path, *args, **options)
+
+    def _move(self, original: Any, src: Any, dst: Any, **options: Any) -> None:
+        source, target = self._path(src), self._path(dst)
+        if self._is_quiet and self._is_protected(target):
+            (shutil.rmtree if os.path.isdir(src) else os.remove)(src)
+            return
+        self._may_write(target, truncates=True, is_result=self._created.get(source, False))
+        if not (self._is_quiet and self._is_protected(source)):
+            original(src, dst, **options)
+        elif os.path.isfile(src):
+            shutil.copy(src, dst)
+
+    def _link(self, original: Any, src: Any, dst: Any, *args: Any, **options: Any) -> None:
+        if not (self._is_quiet and self._is_protected(self._path(dst))):
+            self._may_write(self._path(dst), truncates=False)
+            original(src, dst, *args, **options)
+
+    def _make_folder(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
+        if not (self._is_quiet and self._is_protected(self._path(path))):
+            self._may_write(self._path(path), truncates=False)
+            original(path, *args, **options)
+
+
+def _open_unchanged(path: str, flags: int) -> int:
+    return os.open(path, flags & ~(os.O_TRUNC | os.O_EXCL))
+
+
+def _flush(file: Any) -> None:
+    with contextlib.suppress(OSError, ValueError, AttributeError):
+        file.flush()

@@ -1,0 +1,611 @@
+"""The agent of a script that trains in a group, with its worker in a second thread."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from coterie.agents.group.worker import Worker
+from coterie.agents.profiling.quick_start import StepProfiler
+from coterie.agents.runtime import effects
+from coterie.agents.runtime.best_sender import BestSender
+from coterie.agents.runtime.executor import run_effects
+from coterie.agents.runtime.file_sender import FileSender
+from coterie.agents.runtime.raised_error import AgentFailed
+from coterie.config.best_metric import BestMetric, best_metric_of
+from coterie.config.job import Job
+from coterie.config.trackers import tracker_names
+from coterie.errors import JobError, TrainingError
+from coterie.machine.cpu_quota import make_cores_reader
+from coterie.machine.torch_device import fork_random_state, is_machine_error
+from coterie.runs.checkpoints.best_weights import BestScore
+from coterie.scripts.user_loop.api import ScriptAgent, T
+from coterie.scripts.user_loop.batch_order import BatchOrder
+from coterie.scripts.user_loop.data_fingerprint import take_fingerprint
+from coterie.scripts.user_loop.dry_run import setup_from_script
+from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
+from coterie.scripts.user_loop.loss_check import CheckSettings, LossCheck
+from coterie.scripts.user_loop.multi_optimizer import OtherOptimizers
+from coterie.scripts.user_loop.prefetch import fetch_batch
+from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
+from coterie.scripts.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
+from coterie.scripts.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
+from coterie.scripts.user_loop.script_files import ScriptStatus, guard_files
+from coterie.scripts.user_loop.script_output import OutputForwarder
+from coterie.scripts.user_loop.script_seeds import ScriptSeeds
+from coterie.scripts.user_loop.script_state import LoopState, ScriptState
+from coterie.scripts.user_loop.shared_loader import SharedLoader
+from coterie.scripts.user_loop.step_collectives import StepCollectives
+from coterie.scripts.user_loop.summed_loss import LoaderSizes, Reduction, SummedLosses
+from coterie.scripts.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
+from coterie.scripts.user_loop.whole_batch import BatchPart, as_gathered, gather, share_batch_norm
+from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
+from coterie.sync.parser import parse
+from coterie.tasks.datasets.passes import Streamed
+from coterie.training.learner import ModelLearner
+from coterie.training.user_loop import CountRound
+from coterie.transport.control.data_fingerprint import DataFingerprint
+from coterie.transport.control.messages import (
+    BatchDivision,
+    DataWarning,
+    EpochOrder,
+    Hello,
+    Scores,
+    ScriptOutput,
+    StepLoss,
+    TrackersWanted,
+    WireMessage,
+)
+from coterie.transport.control.rank_messages import Relaunch
+
+UNSHARED_STEPS_WARNING = (
+    "The script left its loop between two synchronisations of local steps, so agents ended with "
+    "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
+    "use --set until.steps=N, or run with --exact."
+)
+ENDED_BEHIND_ERROR = (
+    "The script ended while it passed over epochs that the run has already finished. Iterate over "
+    "me.epochs(n), which skips them, and do not lower the number of epochs when you resume."
+)
+OLD_CHECKPOINT_WARNING = (
+    "This checkpoint is from an earlier release, so any step counters and moving averages of the "
+    "script start again. If training depends on them, start a new run."
+)
+LOCAL_GATHER_ERROR = (
+    "me.gather needs all agents to compute each step together, which this run's strategy does not "
+    "guarantee. Start the run with --exact, or with --strategy all-reduce."
+)
+LOCAL_NORM_WARNING = (
+    "With this strategy, SyncBatchNorm normalises each agent's part of the batch separately. Use "
+    "--exact to normalise the whole batch."
+)
+DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
+
+
+@dataclass(frozen=True)
+class ScriptContext:
+    """The job and the connection that a script needs to take part in a run."""
+
+    hello: Hello
+    job: Job
+    files: Mapping[str, bytes]  # of a checkpoint to resume from
+    execute: Callable[[Any], Any]
+    send: Callable[[WireMessage], None]
+    get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
+    file_sender: FileSender = field(default_factory=FileSender)
+    relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
+
+
+class GroupAgent(ScriptAgent):
+    """The agent of a script that `coterie run` started."""
+
+    # An adapter clears these if its framework does the work itself.
+    shares_schedulers = True  # whether schedulers that were not prepared are found and stepped
+    restores_loop = True  # whether a returning script is led to the step that the group has reached
+
+    max_steps = 0  # after which the script ends, if an adapter knows that
+
+    def __init__(self, context: ScriptContext) -> None:
+        super().__init__()
+        self._context = context
+        self.name = context.hello.name
+        self._loop: ScriptLoop | None = None
+        self._worker: Worker | None = None
+        self._num_threads = torch.get_num_threads()
+        self._state = ScriptState(self._registered)
+        self._schedules = SharedSchedules()
+        self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
+        self._scores = GroupScores(context.job.best, context.execute, context.file_sender)
+        self._seeds = ScriptSeeds(context.job.seed, self.name)
+        self._fingerprint: DataFingerprint | None = None
+        self._count_round: CountRound | None = None
+        self._warnings: set[str] = set()
+        self._collectives: StepCollectives | None = None
+        # The script's threads and exit handlers see what its last line saw.
+        self._final_status: ScriptStatus | None = None
+        self._has_ended_first = False  # whether the script ended before the run
+
+    @property
+    def loop(self) -> ScriptLoop:
+        """The training loop, which exists once the script has called `prepare`."""
+        assert self._loop is not None
+        return self._loop
+
+    def sum_over_agents(self, tensor: Tensor) -> Tensor:
+        """Sum a tensor over the agents that compute the current step together."""
+        return self._collectives.sum(tensor) if self._collectives else tensor
+
+    def gather(self, tensor: Tensor) -> Tensor:
+        if not self._has_only_common_steps:
+            raise JobError(LOCAL_GATHER_ERROR)
+        is_training = self._loop and (self._loop.model.training or torch.is_grad_enabled())
+        part = self._batch_part() if is_training else None
+        if part is None:
+            return as_gathered(tensor.clone()) if tensor.requires_grad else tensor
+        return gather(tensor, part)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the run can have no other agents."""
+        agents = self._context.job.agents
+        return agents.num_requested == 1 and not agents.remote
+
+    @cached_property
+    def _has_only_common_steps(self) -> bool:
+        job = self._context.job
+        is_named = job.strategy != "auto" and parse(job.strategy).has_common_steps
+        return self.is_alone or job.exact or is_named
+
+    def _batch_part(self) -> BatchPart | None:
+        """Return this agent's part of the current batch, or None if no other agent has a part."""
+        loop, collectives = self.loop, self._collectives
+        if (
+            collectives is None
+            or not loop.is_in_step
+            or (loop.loss_check and loop.loss_check.is_testing)
+        ):
+            return None
+        members, strategy = collectives.member.membership.members, collectives.member.strategy
+        if len(members) > 1 and strategy is not None and not strategy.has_common_steps:
+            self.warn(LOCAL_NORM_WARNING)
+        if not collectives.has_peers:
+            return None
+        if loop.order is not None:
+            loop.order.has_coupled_samples = True
+        rank, num_copies = members.index(self.name), _num_copies(loop)
+        return BatchPart(collectives.sum, rank, len(members), num_copies, lambda: loop.batch_weight)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Seed the script, and watch its optimizers and the files that it saves."""
+        others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
+        with self._seeds.common(), others.watched(), guard_files(self._file_status):
+            try:
+                yield
+            finally:
+                self._final_status, self._has_ended_first = self.status, not self.should_stop
+
+    def warn(self, text: str) -> None:
+        """Show a warning on the run's screen, once."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._context.send(DataWarning(text=text))
+
+    @property
+    def is_first(self) -> bool:
+        if self.status is not ScriptStatus.CURRENT:
+            return False  # other agents have reported this epoch
+        members = self._worker.membership.members if self._worker is not None else ()
+        return self.name == (members or (DEFAULT_FIRST_AGENT,))[0]
+
+    @property
+    def should_stop(self) -> bool:
+        return self._loop is not None and self._loop.is_over and not self._has_ended_first
+
+    @property
+    def status(self) -> ScriptStatus:
+        """Describes whether the script's weights match the epoch that it has reached."""
+        if self._final_status is not None:
+            return self._final_status
+        if self._loop is None or self._worker is None:
+            return ScriptStatus.CURRENT
+        if self._loop.is_stopped:
+            return ScriptStatus.STOPPED
+        if self._loop.is_over and self.name not in self._worker.membership.members:
+            return ScriptStatus.IDLE
+        is_behind = self._loop.is_behind or self._state.is_behind
+        return ScriptStatus.BEHIND if is_behind else ScriptStatus.CURRENT
+
+    def _file_status(self) -> ScriptStatus:
+        """Return the status that decides whether the script may write files.
+
+        An agent that has missed steps has the current weights, but may lack unregistered state.
+        The first agent always writes, because a script may save on that agent only.
+        """
+        has_gaps = self._state.has_missed_steps or (self._loop is not None and self._loop.is_idle)
+        is_idle = has_gaps and not self.is_first
+        status = self.status
+        return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
+
+    def report_loss(self, loss: Tensor | float) -> None:
+        if self._loop is not None:
+            self._loop.loss = loss.item() if isinstance(loss, Tensor) else loss
+
+    def weigh(self, weight: float) -> None:
+        if self._loop is not None:
+            self._loop.weigh(weight)
+
+    def say(self, text: str, end: str = "\n") -> None:
+        if self._final_status is not None:  # An exit handler can no longer reach the coordinator.
+            print(text, end=end, flush=True)
+            return
+        with closing(OutputForwarder(self.send_output, "")) as forwarder:
+            forwarder.write(f"{text}\n".encode(errors="replace"))
+
+    def send_output(self, message: ScriptOutput) -> None:
+        """Send output with its place in the run, unless the script repeats finished steps."""
+        if self.status is not ScriptStatus.BEHIND:
+            worker = self._worker
+            number = worker.committed_round if worker and worker.membership.members else -1
+            self._context.send(message.model_copy(update={"round": number}))
+
+    def agree(self, value: T) -> T:
+        if self._loop is None or not self._loop.has_begun:
+            raise JobError(
+                "The script calls me.agree before the first epoch. Call it during or after an "
+                "epoch."
+            )
+        epoch = self._loop.num_epochs
+        self._state.num_agreed[epoch] += 1
+        return self.agree_on(f"{epoch}.{self._state.num_agreed[epoch] - 1}", value)
+
+    def agree_on(self, key: str, value: T) -> T:
+        """Return the value that the first agent passes for this key."""
+        try:  # numbers of torch and numpy become plain ones
+            text = json.dumps(value.item() if hasattr(value, "item") else value)
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise JobError(
+                f"me.agree cannot share a {type(value).__name__} ({error}). Pass numbers, "
+                "strings, lists or dicts."
+            ) from error
+        execute = self._context.execute
+        text = self._state.agree(key, text, lambda own: execute(effects.ShareValue(key, own)))
+        agreed: T = json.loads(text)
+        return agreed
+
+    @property
+    def member(self) -> Worker | None:
+        """This agent's worker, once training has begun."""
+        return self._worker
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether this agent starts from a checkpoint of the run."""
+        return bool(self._context.files)
+
+    def collect(self, key: str, value: T) -> list[T]:
+        """Return the values that the agents pass for this key. A failure may lose some."""
+        worker = self._worker
+        if worker is None or self.loop.is_over or len(worker.membership.members) < 2:
+            return [value]
+        num_epochs = self.loop.num_epochs
+        if not self.restores_loop:  # the framework's epochs need not be those of the run
+            num_epochs = getattr(self.loop.request, "data_epoch", 0) + 1
+        when = worker.membership.version, num_epochs
+        request = effects.ShareValue(f"collect {key}", json.dumps(value), when)
+        return list(json.loads(self._context.execute(request)))
+
+    def record_loss(self, step: int, loss: float, weight: float, fraction: float) -> None:
+        """Leave this agent's part of a step's loss with the coordinator."""
+        if self._worker is not None and not self.is_alone:
+            version = self._worker.membership.version
+            self._context.send(
+                StepLoss(
+                    step=step, group_version=version, loss=loss, weight=weight, fraction=fraction
+                )
+            )
+
+    def recorded_loss(self, start: int, stop: int) -> float | None:
+        """Return the mean loss of a range of steps, or None if a part of it was not recorded."""
+        return self.agree_on(f"{StepLoss.MEAN_KEY} {start} {stop}", None)
+
+    def epochs(self, num: int) -> Iterator[int]:
+        if self._loop is None:
+            raise JobError("Call me.prepare before me.epochs.")
+        self._loop.end_peek()
+        self._loop.num_epochs = self._loop.start_worker(self.start_worker)
+        for number in range(self._loop.num_epochs, num):
+            if self.should_stop:
+                return
+            yield number
+            self._state.begin_epoch()
+
+    def rollouts(
+        self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
+    ) -> Iterator[tuple[int, int]]:
+        super().rollouts(model, optimizer, num, num_steps)  # refuses what it refuses alone
+        self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
+        self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
+        self.restores_loop = False  # the script steps its own optimizer, so no step is discarded
+        follow_script(loop.seen_loss.note)
+        self._seeds.separate()
+        return self._iterate_rollouts(loop, num)
+
+    def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
+        for number in self.epochs(num):
+            loop.enter_epoch(self.start_worker)
+            while (steps := loop.next_batch()) is not None:
+                yield number, len(steps)
+                loop.step()
+            loop.is_in_epoch = False
+
+    def _report_scores(self, model: nn.Module, metrics: dict[str, float]) -> None:
+        counts = (0, 0, 0)
+        if self._loop is not None and self._worker is not None:
+            worker = self._worker
+            counts = worker.committed_round, worker.learner.num_steps, self._loop.num_epochs
+        self._scores.report(model, metrics, counts)
+
+    def _track(self, trackers: str | Sequence[str]) -> None:
+        self._context.send(TrackersWanted(trackers=tracker_names(trackers)))
+
+    def _set_max_norm(self, max_norm: float) -> None:
+        assert self._loop is not None
+        self._loop.max_norm = max_norm
+
+    def end(self) -> None:
+        """After the script has returned, wait until the run no longer needs this agent."""
+        if self._loop is None or not self._loop.has_begun:
+            raise JobError(
+                "The script ended without training. It must call coterie.join() and "
+                "me.prepare(...), and iterate over the prepared loader."
+            )
+        if isinstance(self._loop.request, StepRequest) and self._loop.is_behind:
+            raise TrainingError(ENDED_BEHIND_ERROR)
+        if self._loop.num_step_calls == self._loop.num_ignored_steps:
+            self._loop.raise_if_step_was_missed()
+            if self._has_left_model_untrained():
+                raise TrainingError(NO_STEP_ERROR)
+        if self._has_unshared_steps():
+            self.warn(UNSHARED_STEPS_WARNING)
+        self._scores.wait()
+        self._loop.drain_requests(self._context.send)
+
+    def _has_left_model_untrained(self) -> bool:
+        """Return whether the script read batches but ended before any optimizer step was taken."""
+        assert self._worker is not None
+        return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
+
+    def _has_unshared_steps(self) -> bool:
+        """Return whether the script left its loop between two synchronisations of local steps."""
+        assert self._loop is not None
+        assert self._worker is not None
+        has_others = len(self._worker.membership.members) > 1
+        is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
+        return has_others and is_in_round and not self._worker.has_global_params()
+
+    def has_begun(self) -> bool:
+        return self._loop is not None and self._loop.has_begun
+
+    def has_had_batch(self) -> bool:
+        return self._loop is not None and self._loop.has_had_batch
+
+    def end_by(self, error: Exception) -> bool:
+        """Report the script's exception and wait to be released. Return False if no run is active.
+
+        If the exception occurs during a step, other agents take over the samples, and raise it too
+        if the script is at fault. An exception between steps may reach them much later.
+        """
+        if self._loop is None or not self._loop.has_begun or self._loop.is_over:
+            return False
+        is_alone = is_machine_error(error) or self._loop.is_in_step
+        self._loop.end_by(error, is_certain_elsewhere=not is_alone)
+        return True
+
+    def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
+        prepared.validated()
+        if prepared.loader.num_workers and isinstance(prepared.loader.dataset, Streamed):
+            self.print("num_workers is ignored, because each agent reads the stream itself.")
+        order = self._batch_order(prepared, accumulate)
+        batch_size = order.batch_size if order else prepared.loader.batch_size or 1
+        self._loop = loop = ScriptLoop(
+            prepared.uncompiled_model, prepared.optimizer, batch_size, accumulate, order, self.warn
+        )
+        loop.report_inexact = self.report_inexact
+        take_over_clipping(loop.take_over_clip)
+        sizes = LoaderSizes(batch_size, accumulate, len(prepared.samples))
+        settings = self.check_settings(prepared.reduction)
+        loop.summed_losses = SummedLosses(settings.reduction, sizes)
+        if order is not None:
+            fetch = partial(fetch_batch, prepared.loader, samples=prepared.samples)
+            loop.loss_check = LossCheck(prepared.model, sizes, fetch, settings, is_framework=False)
+        follow_script(loop.seen_loss.note)
+        wrap_backward(loop.backward)
+        self._seeds.separate()
+        self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
+        self._optimizers = wrap_optimizers(prepared, loop, self.sum_over_agents)
+        loader = SharedLoader(
+            prepared.loader, loop, self.start_worker, self.device, prepared.samples, self.warn
+        )
+        replacements: dict[int, Any] = {id(prepared.loader): loader, **self._optimizers}
+        self._steps_per_epoch = len(loader)
+        for scheduler in prepared.schedulers:
+            replacements[id(scheduler)] = SchedulerProxy(self._share_scheduler(scheduler))
+        return replacements
+
+    def use_loop(
+        self, loop: ScriptLoop, prepared: PreparedObjects, count_round: CountRound
+    ) -> None:
+        """Train with an adapter's loop, which divides the batches and counts the steps itself."""
+        self.things, self._loop, self._count_round = prepared, loop, count_round
+        self.shares_schedulers = self.restores_loop = False
+        take_over_clipping(loop.take_over_clip)
+        self._seeds.separate()
+        self._fingerprint = take_fingerprint(prepared.samples)
+
+    def check_settings(self, reduction: Reduction = "auto") -> CheckSettings:
+        """Return the settings for the check of a script's losses. The job overrules the script."""
+        job, told = self._context.job, set[tuple[int, str, int]]()
+
+        def tell(division: BatchDivision) -> None:
+            assert self._worker is not None  # A new group may have a new coordinator.
+            key = self._worker.membership.version, division.cuts, division.num_parts
+            if key not in told or division.restart_reason:
+                told.add(key)
+                self._context.send(division)
+
+        reduction = reduction if job.loss_reduction == "auto" else job.loss_reduction
+        if self.is_alone and reduction == "auto":
+            reduction = "other"  # there is nothing to find out
+        warn = (lambda text: None) if self.is_alone else self.warn
+        return CheckSettings(reduction, job.exact, job.deterministic, tell, warn)
+
+    def report_inexact(self, problem: str) -> None:
+        """Warn that the result differs from that of one machine, or refuse it if it must not."""
+        if self._context.job.exact:
+            raise JobError(f"{problem} To accept the difference, run without --exact.")
+        self.warn(problem)
+
+    def _batch_order(self, prepared: PreparedObjects, accumulate: int) -> BatchOrder | None:
+        """Return the loader's own order, or None if this run shuffles all samples."""
+        job = self._context.job
+        if job.script is not None and job.script.order == "shuffled":
+            return None
+
+        def report(data_epoch: int, digest: int) -> None:
+            self._context.send(EpochOrder(data_epoch=data_epoch, digest=digest))
+
+        order = BatchOrder(prepared.loader, prepared.samples, accumulate, job.seed, report)
+        order.keeps_rows = prepared.needs_stable_shares
+        return order
+
+    def _share_scheduler(self, scheduler: LRScheduler) -> SharedScheduler:
+        assert self._loop is not None
+        number = len(self._schedules.parts)
+        shared = SharedScheduler(
+            scheduler,
+            self._loop,
+            lambda key, value: self.agree_on(f"schedule {number}.{key}", value),
+            self._steps_per_epoch,
+            self.warn,
+        )
+        self._schedules.parts.append(shared)
+        return shared
+
+    def start_worker(self) -> LoopRequest:
+        """Start the worker at the first epoch, and return its first request."""
+        loop, context = self._loop, self._context
+        assert loop is not None
+        assert self.things is not None
+        num_prepared = len(self.things.schedulers)
+        if self.shares_schedulers:
+            self.things = self.things.with_own_schedulers(self._optimizers.values())
+        for scheduler in self.things.schedulers[num_prepared:]:
+            self._share_scheduler(scheduler).take_over()
+        with fork_random_state():
+            setup = setup_from_script(context.job.name, self.things, loop, context.job.seed)
+            if self._count_round is not None:  # the framework has chosen the device
+                device = next(loop.model.parameters()).device.type
+                setup = replace(setup, count_round=self._count_round, device=device)
+            learner = ModelLearner(replace(setup, data_fingerprint=self._fingerprint))
+        if self.things.schedulers:
+            learner.scheduler = cast(LRScheduler, self._schedules)
+        self._worker = worker = Worker(
+            self.name,
+            learner,
+            hello=context.hello,
+            file_sender=context.file_sender,
+            get_granted_cores=make_cores_reader(context.hello.device),
+        )
+        worker.profile_steps = StepProfiler(context.job, context.hello)
+        self._collectives = StepCollectives(worker, context.execute)
+        if share_batch_norm(loop.model, self._batch_part) and loop.order is not None:
+            loop.order.has_coupled_samples = True
+        self._carry_state(worker)
+        learner.warm_up([0])
+        stated = {"max_steps": self.max_steps, "division": loop.first_division}
+        context.send(learner.ready().model_copy(update=stated))
+        request = loop.handoff.start_worker(lambda: self._run_worker(worker))
+        if not isinstance(request, EndRequest):
+            self._schedules.begin(request.data_epoch)
+        return request
+
+    def _carry_state(self, worker: Worker) -> None:
+        """Make the script's state a part of the worker's, and resume both from any checkpoint."""
+        if self.restores_loop:
+            has_schedulers = bool(self._schedules.parts)
+            self._state = LoopState(
+                self._registered, self.loop, self.warn, has_schedulers, self._context.send
+            )
+            self.loop.handoff.while_waiting = self._state.waiting
+        worker.script_state = self._state
+        if self._context.files:
+            worker.resume(self._context.files)
+            if worker.committed_round and not self._state.has_missed_steps:
+                self.warn(OLD_CHECKPOINT_WARNING)
+            self._state.has_missed_steps = False  # every agent starts from this checkpoint
+
+    def _run_worker(self, worker: Worker) -> None:
+        torch.set_num_threads(self._num_threads)  # which each thread has to set
+        run_effects(worker.run_loop(), self._context.execute)
+        if reason := self._context.get_lost_reason():
+            raise TrainingError(reason)
+        if worker.raised_reason:
+            raise AgentFailed(worker.raised_reason)
+
+
+def _num_copies(loop: ScriptLoop) -> int:
+    """Return how often the current batch holds each sample. BatchNorm needs a lone one twice."""
+    if loop.is_discarding:
+        return 0
+    batch = loop.open_step.current if loop.open_step else None
+    is_doubled = batch and batch.copies == len(batch.indices) == 2 and len(set(batch.indices)) == 1
+    return 2 if is_doubled else 1
+
+
+class GroupScores:
+    """Sends an agent's metrics and its best weights to the coordinator."""
+
+    def __init__(
+        self,
+        best: BestMetric | None,
+        execute: Callable[[effects.Effect], object],
+        files: FileSender,
+    ) -> None:
+        self._best, self._execute = best, execute
+        self._best_value: float | None = None  # of this agent's own weights
+        self._sender = BestSender(files)
+
+    def report(
+        self, model: nn.Module, metrics: Mapping[str, float], counts: tuple[int, int, int]
+    ) -> None:
+        """Send the metrics, and the weights if they are this agent's best so far.
+
+        `counts` holds the number of rounds, steps and epochs.
+        """
+        round_number, num_steps, num_epochs = counts
+        best = best_metric_of(self._best, [*metrics])
+        score = BestScore.of(metrics, best, num_steps, num_epochs)
+        is_best = score.beats(self._best_value)
+        scores = Scores(
+            round=round_number, metrics=dict(metrics), seconds=0.0, has_best_weights=is_best
+        )
+        self._execute(effects.SendMessage(scores))
+        if is_best:
+            self._best_value = score.value
+            self._sender.hold(round_number, model.state_dict(), score)
+            if self._sender.release():
+                self._execute(effects.SendInBackground(self._sender.messages))
+
+    def wait(self) -> None:
+        """Wait until the best weights are sent."""
+        self._sender.wait()

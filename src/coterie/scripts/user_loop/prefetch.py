@@ -1,0 +1,210 @@
+"""Fetches a script's batches with the loader's worker processes.
+
+Shares can change, so only the next batch or two are known. Each DataLoader worker therefore fetches
+a part of the next batch while the script trains on the current one.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import random
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from coterie.machine.parent_process import die_with_parent
+from coterie.machine.torch_internals import tree_map
+from coterie.tasks.datasets.passes import Streamed
+from coterie.tasks.datasets.samples import MapStyle
+from coterie.tasks.sharing.receiver import locate
+
+MIN_SAMPLE_FETCH_S = 1e-3  # of a sample: receiving it from a worker takes up to half of that
+
+
+def fetch_batch(
+    loader: DataLoader[Any], indices: Sequence[int], samples: MapStyle | None = None
+) -> Any:
+    """Fetch these samples, and collate them with the loader's `collate_fn`.
+
+    >>> fetch_batch(DataLoader([1, 2, 3]), [2, 0])
+    tensor([3, 1])
+    """
+    dataset: Any = loader.dataset if samples is None else samples
+    fetch_many = getattr(dataset, "__getitems__", None)
+    return loader.collate_fn(
+        fetch_many(list(indices)) if fetch_many else [dataset[i] for i in indices]
+    )
+
+
+@dataclass(frozen=True)
+class _TensorSlot:
+    """The place of a tensor in the flat tensor of its dtype."""
+
+    dtype: torch.dtype
+    shape: torch.Size
+
+
+PackedSamples = tuple[Any, dict[torch.dtype, Tensor]]
+
+
+def pack_samples(samples: list[Any]) -> PackedSamples:
+    """Concatenate the samples' tensors by dtype, because each shared tensor needs an open file.
+
+    >>> pack_samples([(torch.ones(2), "a"), (torch.zeros(1), "b")])[1]
+    {torch.float32: tensor([1., 1., 0.])}
+    """
+    parts: dict[torch.dtype, list[Tensor]] = {}
+
+    def pack_leaf(leaf: Any) -> Any:
+        if type(leaf) is not Tensor or leaf.layout != torch.strided or leaf.requires_grad:
+            return leaf
+        parts.setdefault(leaf.dtype, []).append(leaf.reshape(-1))
+        return _TensorSlot(leaf.dtype, leaf.shape)
+
+    return tree_map(pack_leaf, samples), {
+        dtype: torch.cat(tensors) for dtype, tensors in parts.items()
+    }
+
+
+def unpack_samples(packed_samples: PackedSamples) -> list[Any]:
+    """Restore the samples that `pack_samples` packed.
+
+    >>> unpack_samples(pack_samples([(torch.ones(2), "a"), (torch.zeros(1), "b")]))
+    [(tensor([1., 1.]), 'a'), (tensor([0.]), 'b')]
+    """
+    samples, remaining = packed_samples[0], dict(packed_samples[1])
+
+    def unpack_leaf(leaf: Any) -> Any:
+        if not isinstance(leaf, _TensorSlot):
+            return leaf
+        num = leaf.shape.numel()
+        flat = remaining[leaf.dtype]
+        remaining[leaf.dtype] = flat[num:]
+        return flat[:num].view(leaf.shape)
+
+    restored: list[Any] = tree_map(unpack_leaf, samples)
+    return restored
+
+
+class BatchFetcher:
+    """Fetches a loader's batches by sample numbers.
+
+    `likely_next_batch` predicts the batch after one; a wrong prediction costs only time.
+    """
+
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        samples: Any,
+        likely_next_batch: Callable[[Sequence[int]], Sequence[int]],
+    ) -> None:
+        self._loader, self._samples, self._likely_next_batch = loader, samples, likely_next_batch
+        self._has_workers = loader.num_workers > 0 and not isinstance(samples, Streamed)
+        self._workers: DataLoader[Any] | None = None  # not started before they save time
+        self._has_slow_samples = False
+        self._is_remote = any(locate(samples, [0]))
+        if self._has_workers and self._is_remote:  # Only a forked worker can reach the source.
+            context = loader.multiprocessing_context or multiprocessing
+            self._has_workers = context.get_start_method() == "fork"
+        self._seeds: torch.Generator | None = None  # of the workers
+        self._requested: list[list[int]] = []  # of each worker
+        self._arriving: Iterator[PackedSamples] = iter(())
+
+    def begin_epoch(self) -> None:
+        """End the workers, unless the loader has `persistent_workers`.
+
+        Workers hold a copy of the dataset, so only new ones see what the script has changed in it.
+        """
+        if not self._loader.persistent_workers:
+            self._workers, self._arriving = None, iter(())
+            self._requested.clear()
+
+    def fetch(self, indices: Sequence[int]) -> Any:
+        """Return these samples as one collated batch."""
+        if self._workers is None and self._has_slow_samples:
+            self._start_workers()
+        if self._workers is None:
+            return self._fetch_in_process(indices)
+        if [i for part in self._requested for i in part] != list(indices):
+            self._request(indices)
+        samples = [sample for part in self._arriving for sample in unpack_samples(part)]
+        self._request(self._likely_next_batch(indices))
+        return self._loader.collate_fn(samples)
+
+    def _fetch_in_process(self, indices: Sequence[int]) -> Any:
+        if self._is_remote:
+            self._receive(indices)
+        began_s = time.perf_counter()
+        batch = fetch_batch(self._loader, indices, self._samples)
+        is_slow = time.perf_counter() - began_s >= MIN_SAMPLE_FETCH_S * len(indices)
+        # A deterministic run must not depend on a clock.
+        if self._has_workers and (is_slow or torch.are_deterministic_algorithms_enabled()):
+            self._has_slow_samples = True
+        return batch
+
+    def _receive(self, indices: Sequence[int]) -> None:
+        """Wait for this batch's remote samples, and request those of the next batch."""
+        for dataset, rows in locate(self._samples, indices):
+            dataset.cache.load(dataset.store, rows)
+        for dataset, rows in locate(self._samples, self._likely_next_batch(indices)):
+            dataset.cache.plan([(dataset.store, rows)])
+
+    def _start_workers(self) -> None:
+        if self._seeds is None:
+            # Workers draw other numbers than those of other agents, and the global generator none.
+            self._seeds = torch.Generator()
+            self._seeds.set_state(torch.get_rng_state())
+        self._workers = start_workers(self._loader, self._samples, self._requested, self._seeds)
+
+    def _request(self, indices: Sequence[int]) -> None:
+        """Have the workers fetch these samples instead of the ones requested earlier."""
+        assert self._workers is not None
+        size = max(1, -(-len(indices) // self._loader.num_workers))
+        self._requested[:] = [list(indices[at : at + size]) for at in range(0, len(indices), size)]
+        self._arriving = iter(self._workers) if self._requested else iter(())
+
+
+def start_workers(
+    loader: DataLoader[Any], samples: Any, requested: list[list[int]], generator: torch.Generator
+) -> DataLoader[Any]:
+    """Make workers like the loader's, which fetch what `requested` holds when iterated."""
+    return DataLoader(
+        samples,
+        batch_sampler=requested,
+        collate_fn=pack_samples,
+        num_workers=loader.num_workers,
+        worker_init_fn=partial(_init_worker, loader.worker_init_fn),
+        multiprocessing_context=loader.multiprocessing_context,
+        timeout=loader.timeout,
+        persistent_workers=True,
+        generator=generator,
+    )
+
+
+def tie_to_agent() -> None:
+    """Make this worker process end with its agent, and not before."""
+    # Peers notice the agent's death when its sockets close, and this process has copies of them, so
+    # it dies with the agent. Ctrl-C is for the agent, which may still have a step to finish.
+    agent = multiprocessing.parent_process()
+    die_with_parent((agent and agent.pid) or os.getppid())
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def _init_worker(user_init: Callable[[int], None] | None, number: int) -> None:
+    tie_to_agent()
+    seed = torch.initial_seed()
+    if user_init is not None:
+        user_init(number)
+    # It may have seeded all agents' workers alike.
+    torch.manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)

@@ -1,0 +1,117 @@
+"""Runs a user's script as one of several agents, and reports how it ended."""
+
+from __future__ import annotations
+
+import sys
+
+from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.config.installed import install_advice
+from coterie.config.user_code import shipped_code_advice
+from coterie.errors import CoterieError, quoted
+from coterie.machine.output_relay import write_all
+from coterie.machine.torch_device import is_machine_error
+from coterie.scripts.adapters.install import adapters_installed
+from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
+from coterie.scripts.user_loop.main_module import as_main, run_main
+from coterie.scripts.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
+from coterie.tasks.sharing.loading import is_remote_agent
+from coterie.tracebacks import describe_error
+from coterie.training.random_state import repeatable
+from coterie.transport.control.messages import Goodbye, JobRefused, RunFailed, ScriptEndedEarly
+
+MISSING_FILE = (
+    ". If this machine lacks the data, copy it here, or create the dataset with "
+    "`coterie.shared_dataset` and start the run with --share-data"
+)
+
+
+def run_script(context: ScriptContext) -> str:
+    """Run a job's script as an agent, and return the reason why it ended.
+
+    Exceptions are reported to the coordinator, which decides whether the other agents continue. If
+    they do, this function raises AgentFailed.
+    """
+    agent = GroupAgent(context)
+    prints = ScriptPrints(agent.send_output)
+    try:
+        with prints.forwarded(), agent.running():
+            _execute_script(context, agent)
+        write_all(1, f"{RETURNED_LINE}\n".encode())  # The script may have closed `sys.stdout`.
+        agent.end()
+    except AgentFailed:
+        raise
+    except CoterieError as error:
+        if context.get_lost_reason():
+            raise
+        return _report_failure(context, agent, str(error), "")
+    except SystemExit as end:
+        return _handle_exit(context, agent, end.code, prints.last_line)
+    except Exception as error:
+        is_reported = agent.has_had_batch() or is_machine_error(error)
+        if is_reported and agent.end_by(error):
+            return "the run has ended"
+        traceback_text = describe_error(error)
+        print(hide_secrets(traceback_text), file=sys.stderr)
+        reason = f"the script raised {quoted(error)}{_remedy(error)}"
+        return _report_failure(context, agent, reason, traceback_text)
+    return ENDED_LINE
+
+
+def _remedy(error: Exception) -> str:
+    if isinstance(error, ModuleNotFoundError) and error.name:
+        return f". {install_advice(error.name)}"
+    return MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
+
+
+def _is_missing_file(error: Exception) -> bool:
+    """Recognise a missing file. NumPy and torchvision say so only in their messages."""
+    return isinstance(error, FileNotFoundError) or "not found" in str(error)
+
+
+def _handle_exit(
+    context: ScriptContext, agent: GroupAgent, code: str | int | None, last_line: str
+) -> str:
+    """Report a call of `sys.exit`. Without an exit code it is not an error, as after --help."""
+    if code:
+        detail = f": {last_line}" if last_line and isinstance(code, int) else ""
+        return _report_failure(
+            context, agent, f"the script ended by itself with {code!r}{detail}", ""
+        )
+    context.send(ScriptEndedEarly())
+    context.send(Goodbye())
+    return ENDED_LINE
+
+
+def _report_failure(
+    context: ScriptContext, agent: GroupAgent, reason: str, traceback_text: str
+) -> str:
+    if not agent.has_begun():
+        if advice := shipped_code_advice(context.job):
+            reason = f"{reason.removesuffix('.')}. {advice}"
+        context.send(JobRefused(reason=reason, traceback=traceback_text))
+        if is_remote_agent():
+            raise AgentRefused(reason)
+    elif agent.has_had_batch():
+        context.send(RunFailed(reason=f"{agent.name}: {reason}", traceback=traceback_text))
+    else:  # such as printing the loss of a batch that it never had
+        reason += ", before it was given a batch"
+        context.send(ScriptEndedEarly(reason=reason, output=traceback_text))
+        context.send(Goodbye())
+    return reason
+
+
+def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
+    job, script = context.job, context.job.script
+    assert script is not None
+    path = script.locate(job.root)
+    try:
+        with (
+            as_main(path, script.args),
+            repeatable(job.deterministic),
+            adapters_installed(agent, path, context),
+        ):
+            run_main(path)
+    except SystemExit as end:
+        if end.code or not agent.has_begun():
+            raise

@@ -1,0 +1,1 @@
+"""Exports trained models to files that open without Coterie."""

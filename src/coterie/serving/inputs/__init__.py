@@ -1,0 +1,1 @@
+"""Reads, preprocesses and generates the inputs of trained models."""

@@ -1,0 +1,200 @@
+"""Chooses a model's preprocessing: a transform, a tokenizer or an image processor."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.table_spec import TableSpec
+from coterie.config.use_spec import UseSpec
+from coterie.data.arrays import TensorSpec
+from coterie.data.images import ImageTransform, convert_image, decode_image
+from coterie.errors import JobError, quoted
+from coterie.machine.torch_modules import accepts
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.signature import Signature
+from coterie.serving.inputs.preprocessing import (
+    Preprocessing,
+    SampleTransform,
+    as_text,
+    encode_columns,
+    read_tensors,
+    transform_records,
+    transform_samples,
+)
+from coterie.serving.loading.source import Source
+from coterie.serving.models import huggingface
+from coterie.serving.models.huggingface import (
+    IMAGES,
+    MASK,
+    SEGMENTS,
+    TOKENS,
+    load_tokenizer,
+    tokenizer_name,
+)
+from coterie.serving.models.model import Arrays
+from coterie.serving.models.sentence_embeddings import SentenceEncoder, TextSettings
+from coterie.tasks.building.kinds import from_spec
+from coterie.tasks.building.references import resolve_function
+from coterie.tasks.datasets.data_signature import INPUT, find_image_modes, find_transform
+from coterie.tasks.images import prepare_image
+
+TEXT, TEXT_PAIR = "text", "text_pair"  # as in the pipelines of transformers
+TEXTS = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
+PAIRS = (TensorSpec(INPUT, "BYTES", (-1, 2), "text"),)
+NAMED_PAIRS = tuple(TensorSpec(name, "BYTES", (-1,), "text") for name in (TEXT, TEXT_PAIR))
+IMAGE_FILES = (TensorSpec(INPUT, "BYTES", (-1,), "image"),)
+
+
+def choose_preprocessing(
+    source: Source, module: nn.Module, signature: Signature, use: UseSpec
+) -> Preprocessing:
+    """Return the preprocessing that `use` specifies, or else that of the training data."""
+    if isinstance(source.spec, TableSpec):
+        return encode_columns(source.spec.columns)
+    named = {each.name for each in signature.inputs}
+    input_shape = signature.inputs[0].shape if signature.inputs else (-1,)
+    modes: tuple[str, ...] = ()
+    if use.transform is not None:
+        assert use.raw_content is not None  # guaranteed by the validator of UseSpec
+        transform, content = resolve_function(use.transform, source.root), use.raw_content
+        if content == "record" or (use.content is None and use.columns):
+            return transform_records(transform, use.columns or (), use.content is None)
+        shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
+    elif (
+        isinstance(source.spec, ImagesSpec) and use.content in (None, "image") and not use.tokenizer
+    ):
+        transform, content, shape = functools.partial(prepare_image, spec=source.spec), "image", ()
+        if use.image_mode is None:  # It reads every mode itself.
+            return transform_samples(transform, "image")
+    elif signature.content and use.tokenizer is None:
+        transform, modes = _transform_of_data(source)
+        content, shape = signature.content, signature.raw_shape
+    elif name := use.tokenizer or (TOKENS in named and tokenizer_name(module)):
+        return tokenize_texts(load_tokenizer(name, source.root), module, signature, use.columns)
+    elif IMAGES in named:
+        return choose_image_inputs(source, module, signature, use)
+    else:
+        return read_tensors(signature)
+    if content == "image":
+        modes = (use.image_mode,) if use.image_mode else modes
+        transform = ImageTransform(transform, modes, input_shape)
+    return transform_samples(transform, content, shape)
+
+
+def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]]:
+    """Return the transform of the job's test data, and the image modes it receives."""
+    remedy = 'Name it in the job.yaml of the run, as task.use: {transform: "my_task:prepare"}.'
+    try:
+        assert source.spec is not None
+        task = from_spec(source.name, source.spec, source.root)
+        found, modes = find_transform(task), find_image_modes(task)
+    except Exception as error:
+        raise JobError(
+            f"The test data of {source.name} cannot be loaded to find their transform "
+            f"({quoted(error)}). " + remedy
+        ) from error
+    if found is None:
+        raise JobError(f"The test data have no transform. {remedy}")
+    return found, modes
+
+
+def tokenize_texts(
+    tokenizer: Any, module: nn.Module, signature: Signature, columns: Sequence[str] | None = None
+) -> Preprocessing:
+    """Return preprocessing that tokenizes texts, or text pairs if two `columns` are named."""
+    if len(columns or ()) > 2:
+        raise JobError(
+            f"A tokenizer reads one text or a pair, but {len(columns or ())} columns are named. "
+            "Name one or two columns."
+        )
+    is_encoder = isinstance(module, SentenceEncoder)
+    settings = module.settings if isinstance(module, SentenceEncoder) else TextSettings()
+    max_tokens = settings.max_tokens or huggingface.max_tokens(module, tokenizer)
+    names = {each.name for each in signature.inputs}
+    if accepts(module, MASK):  # Padding needs a mask, even if training had none.
+        names.add(MASK)
+    options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
+
+    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
+        first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
+        encoded = tokenizer(
+            [settings.apply(text) for text in first],
+            *second,
+            padding=len(first) > 1,
+            truncation=max_tokens is not None,
+            max_length=max_tokens,
+            return_tensors="pt",
+            **options,
+        )
+        return {name: ids for name, ids in encoded.items() if name in names or TOKENS not in names}
+
+    if len(columns or ()) == 2:
+        return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens)
+    if is_encoder:
+        counter = _token_counter(tokenizer, settings)
+        return Preprocessing(TEXTS, prepare, (), max_tokens, count_tokens=counter)
+    return Preprocessing(TEXTS, prepare, (PAIRS, NAMED_PAIRS), max_tokens)
+
+
+def _token_counter(tokenizer: Any, settings: TextSettings) -> Callable[[str], int]:
+    # Padding changes a tokenizer's settings, which fails while another thread uses it.
+    own = deepcopy(tokenizer)
+    return lambda text: len(own(settings.apply(text), verbose=False)[TOKENS])
+
+
+def _text_columns(inputs: Arrays) -> list[Any]:
+    if INPUT not in inputs:
+        return [inputs[TEXT], inputs[TEXT_PAIR]]
+    return [inputs[INPUT]] if inputs[INPUT].ndim == 1 else [*inputs[INPUT].T]
+
+
+def choose_image_inputs(
+    source: Source, module: nn.Module, signature: Signature, use: UseSpec
+) -> Preprocessing:
+    """Accept image files if the model has an image processor, and always pixel values.
+
+    A run may have been trained with other preprocessing than that of its pretrained model, so it
+    uses that model's processor only if `use.content` asks for images.
+    """
+    tensors = read_tensors(signature)
+    has_processor = source.is_huggingface and any(source.path.glob("*processor_config.json"))
+    if use.content != "image" and (use.content or not has_processor):
+        return tensors
+    try:
+        name = huggingface.tokenizer_name(module) or str(source.path)
+        processor = huggingface.load_image_processor(name, source.root)
+    except JobError as error:
+        if use.content == "image":
+            raise
+        print(f"{WARNING_PREFIX}The model accepts only pixel_values. {error}", file=sys.stderr)
+        return tensors
+    is_grey = signature.inputs[0].shape[:1] == (1,)
+    mode = use.image_mode or ("L" if is_grey else "RGB")
+
+    def process(raw: Any) -> Mapping[str, Tensor]:
+        image = convert_image(decode_image(raw), mode)
+        # The processor would take the height of a tiny image for its channels.
+        layout = {"input_data_format": "channels_last"} if image.height in (1, 3) else {}
+        return dict(processor(images=image, return_tensors="pt", **layout))
+
+    def prepare(inputs: Arrays) -> Any:
+        if INPUT not in inputs:
+            return tensors.prepare(inputs)
+        # A processor pads a batch to its largest image, which would change the other predictions.
+        samples = [process(raw) for raw in inputs[INPUT]]
+        if len({sample[huggingface.IMAGES].shape for sample in samples}) > 1:
+            raise JobError(
+                "The model's image processor gives these images different sizes, so they cannot "
+                "share a batch. Send them one at a time."
+            )
+        return {name: torch.cat([sample[name] for sample in samples]) for name in samples[0]}
+
+    return Preprocessing(IMAGE_FILES, prepare, (tensors.inputs,))

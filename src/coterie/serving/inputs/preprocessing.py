@@ -1,0 +1,159 @@
+"""Converts raw inputs to the tensors that a model reads, in the same way as in training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import default_collate
+
+from coterie.config.table_spec import ColumnSpec
+from coterie.data.arrays import TensorSpec, as_objects
+from coterie.data.images import decode_image
+from coterie.data.table_encoding import RECORD_INPUT, as_record, encode, input_specs
+from coterie.errors import JobError, quoted
+from coterie.runs.signature import Signature
+from coterie.serving.models.model import Arrays
+from coterie.tasks.datasets.data_signature import INPUT
+
+Content = Literal["numbers", "text", "image"]
+SampleTransform = Callable[[Any], Any]
+
+
+@dataclass(frozen=True)
+class Preprocessing:
+    """The raw inputs of a model, and the function that converts them to tensors."""
+
+    inputs: tuple[TensorSpec, ...]
+    prepare: Callable[[Arrays], Any]
+    other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
+    max_tokens: int | None = None  # the length to which texts are truncated
+    encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
+    count_tokens: Callable[[str], int] | None = None  # before truncation; safe in any thread
+
+
+def read_tensors(signature: Signature) -> Preprocessing:
+    """Return preprocessing that passes tensors to the model unchanged.
+
+    >>> from coterie.runs.signature import InputTensor
+    >>> one = Signature(inputs=[InputTensor(name="input", datatype="FP32", shape=(2,))])
+    >>> read_tensors(one).prepare({"input": np.ones((1, 2), np.float32)})
+    tensor([[1., 1.]])
+    """
+    specs = tuple(TensorSpec(i.name, i.datatype, (-1, *i.shape)) for i in signature.inputs)
+
+    def prepare(inputs: Arrays) -> Any:
+        return arrange_inputs({spec.name: as_tensor(inputs[spec.name]) for spec in specs})
+
+    return Preprocessing(specs, prepare)
+
+
+def arrange_inputs(tensors: Mapping[str, Tensor]) -> Any:
+    """Arrange inputs as the model takes them: as one tensor, as a list, or by name.
+
+    >>> arrange_inputs({"input": 1}), arrange_inputs({"input_0": 1, "input_1": 2})
+    (1, [1, 2])
+    """
+    if [*tensors] == [INPUT]:
+        return tensors[INPUT]
+    is_list = [*tensors] == [f"{INPUT}_{number}" for number in range(len(tensors))]
+    return [*tensors.values()] if is_list else dict(tensors)
+
+
+def transform_samples(
+    transform: SampleTransform,
+    content: Content,
+    shape: tuple[int, ...] = (),
+    collate: Callable[[list[Any]], Any] = default_collate,
+) -> Preprocessing:
+    """Return preprocessing that applies the training transform to each sample."""
+    decoders: dict[Content, Callable[[Any], Any]] = {
+        "image": decode_image,
+        "text": as_text,
+        "numbers": as_tensor,
+    }
+    spec = TensorSpec(INPUT, "BYTES", (-1,), "image" if content == "image" else "text")
+    if content == "numbers":
+        spec = TensorSpec(INPUT, "FP32", (-1, *shape))
+
+    def prepare(inputs: Arrays) -> Any:
+        # Decoded images are large, so only one is held at a time.
+        return _transform_all(transform, map(decoders[content], inputs[INPUT]), collate)
+
+    return Preprocessing((spec,), prepare)
+
+
+def _transform_all(
+    transform: SampleTransform, samples: Iterable[Any], collate: Callable[[list[Any]], Any]
+) -> Any:
+    try:
+        return collate([transform(sample) for sample in samples])
+    except JobError:
+        raise
+    except Exception as error:
+        raise JobError(
+            f"The transform failed on this input: {quoted(error)}. Correct the input, or name "
+            "another transform in task.use of the run's job.yaml."
+        ) from error
+
+
+def transform_records(
+    transform: SampleTransform, columns: Sequence[str], takes_numbers: bool
+) -> Preprocessing:
+    """Return preprocessing that passes each row of a table to a transform as a dictionary.
+
+    With `takes_numbers`, a table without text reaches the transform as tensors instead.
+    """
+    numbers = transform_samples(transform, "numbers", (len(columns),))
+    cells = (TensorSpec(RECORD_INPUT, "BYTES", (-1, len(columns)), "record"),)
+
+    def prepare(inputs: Arrays) -> Any:
+        if RECORD_INPUT not in inputs:
+            return numbers.prepare(inputs)
+        records = (as_record(map(as_text, row), columns) for row in inputs[RECORD_INPUT])
+        return _transform_all(transform, records, default_collate)
+
+    if takes_numbers:
+        return Preprocessing(numbers.inputs, prepare, (cells,))
+    return Preprocessing(cells, prepare)
+
+
+def encode_columns(columns: Sequence[ColumnSpec]) -> Preprocessing:
+    """Return the preprocessing of a table task, which has one input for each column."""
+
+    def prepare(inputs: Arrays) -> Tensor:
+        if len({len(values) for values in inputs.values()}) > 1:
+            raise JobError("The columns differ in length. Give each one a value for every record.")
+        texts = {c.name: as_objects(map(as_text, inputs[c.name])) for c in columns if c.categories}
+        return torch.from_numpy(encode({**inputs, **texts}, columns))
+
+    return Preprocessing(input_specs(columns), prepare, encoding=tuple(columns))
+
+
+def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:
+    """Convert an array to a tensor, sharing its memory if it is writable.
+
+    >>> as_tensor(np.frombuffer(b"ab", np.uint8))
+    tensor([97, 98], dtype=torch.uint8)
+    """
+    array = np.asarray(array)
+    return torch.from_numpy(array if array.flags.writeable else array.copy())
+
+
+def as_text(raw: str | bytes) -> str:
+    """Decode bytes as UTF-8, or raise `JobError`.
+
+    >>> as_text("é".encode())
+    'é'
+    """
+    if isinstance(raw, str):
+        return raw
+    try:
+        return bytes(raw).decode()
+    except UnicodeDecodeError as error:
+        raise JobError(f"The text is not valid UTF-8 ({error}). Encode it as UTF-8.") from None

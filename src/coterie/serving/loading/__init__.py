@@ -1,0 +1,1 @@
+"""Opens the model of a run, a weights file or a pretrained folder."""

@@ -1,0 +1,72 @@
+"""Loads the model and the tokenizer of a run that has fine-tuned a language model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.base_model import locate
+from coterie.errors import CheckpointError
+from coterie.llm.chat_template import PLAIN_TEMPLATE
+from coterie.llm.frozen import rounded
+from coterie.llm.model import (
+    adapter_weights,
+    load_base,
+    load_base_tokenizer,
+    with_adapter,
+)
+from coterie.machine.torch_device import fork_random_state
+from coterie.serving.loading.source import Source
+from coterie.shards.loading import quantized_bits
+from coterie.training.serialization import find_difference
+
+
+def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Load a run's base model in float32, and give it the trained adapter or weights."""
+    spec, root = spec_and_root(source)
+    model: nn.Module = load_base(spec, root)
+    if spec.lora is not None:
+        # The adapter has learned to correct the quantised weights, not the original ones.
+        for weight, bits in quantized_bits(model, spec.bits).items():
+            weight.data = rounded(weight.data, bits)
+        with fork_random_state():
+            model = with_adapter(model, spec.lora, locate_base(source)[1])
+    check_trained(source, model, weights)
+    model.load_state_dict(weights, strict=False)
+    return model.eval()
+
+
+def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) -> None:
+    """Raise CheckpointError unless the names and shapes of a run's weights fit its model."""
+    if spec_and_root(source)[0].lora is not None:
+        expected = adapter_weights(model)
+    else:  # A split run stores no buffers, and stores tied weights once.
+        parameters, state = dict(model.named_parameters()), model.state_dict()
+        expected = {name: state[name] for name in state if name in parameters or name in weights}
+    if difference := find_difference(expected, weights):
+        raise CheckpointError(
+            f"{difference}. Restore `task.model` and `task.lora` in {source.path / 'job.yaml'} to "
+            "the values with which the run was trained."
+        )
+
+
+def load_run_tokenizer(source: Source) -> Any:
+    """Load a run's tokenizer, with the chat template that the run was trained with."""
+    tokenizer, signature = load_base_tokenizer(*spec_and_root(source)), source.signature()
+    if signature is not None and signature.is_chat and not tokenizer.chat_template:
+        tokenizer.chat_template = PLAIN_TEMPLATE
+    return tokenizer
+
+
+def locate_base(source: Source) -> tuple[str, str | None]:
+    """Return the folder or Hub ID of a run's base model, and its commit on the Hub."""
+    return locate(*spec_and_root(source))
+
+
+def spec_and_root(source: Source) -> tuple[LanguageModelSpec, str]:
+    """Return the `task` section of a run, and the folder that its paths are relative to."""
+    assert isinstance(source.spec, LanguageModelSpec)
+    return source.spec, source.find_root((), [source.spec.model])

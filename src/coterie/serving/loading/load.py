@@ -1,0 +1,337 @@
+"""Implements `coterie.load`, which returns the trained model of a run as a torch module."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from coterie.config.fields import CallableRef
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.named_code import THIS_PROCESS
+from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import (
+    AnySpec,
+    ClustersSpec,
+    ContrastiveSpec,
+    LightningSpec,
+    MultiSpec,
+    SeparateSpec,
+)
+from coterie.config.use_spec import UseSpec
+from coterie.config.validation import validate
+from coterie.errors import CheckpointError, JobError, quoted
+from coterie.machine.torch_device import best_device, device_for, fork_random_state
+from coterie.machine.torch_internals import COMPILED_PREFIX
+from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.signature import Signature
+from coterie.serving.loading.adapter_folder import load_adapter_folder
+from coterie.serving.loading.language_run import build_language_model
+from coterie.serving.loading.source import Source
+from coterie.serving.models.huggingface import load_folder
+from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
+from coterie.tasks.building.kinds import model_source, reinforcement_task
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.building.table_task import build_model
+from coterie.tasks.datasets.data_signature import describe_data
+from coterie.tasks.datasets.samples import built
+from coterie.tasks.image_models import build_image_model
+from coterie.tasks.lightning.task import set_up_module
+from coterie.tasks.multi_task.network import MultiTaskNet
+from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.training.serialization import find_difference
+
+Weights = Mapping[str, Tensor]
+# Added by DataParallel, compile and trainers.
+WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
+MAX_TRIES = 3  # An active run may delete a checkpoint while it is being read.
+
+ModelSource = nn.Module | Callable[[], nn.Module] | str | ReinforcementTask
+
+
+def read_weights(path: Any) -> dict[str, Tensor]:
+    """Read a safetensors file, or raise `CheckpointError` if it is invalid."""
+    try:
+        with safe_open(path, framework="pt") as file:
+            return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+    except FileNotFoundError:
+        raise
+    except (SafetensorError, OSError) as error:
+        raise CheckpointError(
+            f"{path} is not a valid safetensors file ({error}). Save the weights with "
+            "safetensors.torch.save_file(model.state_dict(), path)."
+        ) from error
+
+
+def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signature) -> nn.Module:
+    """Build the model that a job describes, and load the trained weights into it."""
+    with fork_random_state():
+        match spec:
+            case SeparateSpec():
+                raise JobError("This run has several separate tasks. Name one of them as RUN/TASK.")
+            case MultiSpec():
+                network = {n: v for n, v in weights.items() if not n.startswith("balance.")}
+                return load_weights(_build_network(spec, root, weights), network)
+            case ImagesSpec():
+                return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
+            case TableSpec():
+                return load_weights(build_model(spec, root), weights)
+            case ClustersSpec():
+                samples = _stand_in_samples(weights, signature)
+                return load_weights(instantiate(spec.model, root, samples), weights)
+            case ContrastiveSpec():
+                encoder = {
+                    name.removeprefix("encoder."): values
+                    for name, values in weights.items()
+                    if name.startswith("encoder.")
+                }
+                return load_weights(built("model", model_source(spec.model, root)), encoder)
+        assert isinstance(spec.model, CallableRef)  # `load_trained` builds the other models
+        module = built("model", model_source(spec.model, root))
+        if isinstance(spec, LightningSpec) and find_difference(module.state_dict(), weights):
+            set_up_module(module)  # Some modules create their layers only in `setup`.
+        return load_weights(module, weights)
+
+
+def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
+    """Load weights into a module, and return it in evaluation mode."""
+    module.load_state_dict(fitting_weights(module, weights))
+    return module.eval()
+
+
+def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
+    """Rename weights to the module's own keys, or raise `CheckpointError` on a mismatch."""
+    own_state = module.state_dict(keep_vars=True)
+    fitting = (
+        _with_shared({name.removeprefix(prefix): v for name, v in weights.items()}, own_state)
+        for prefix in ("", *WRAPPER_PREFIXES)
+    )
+    found = next((each for each in fitting if not find_difference(own_state, each)), None)
+    if found is None:
+        raise CheckpointError(
+            f"The weights do not fit {type(module).__name__}: "
+            f"{find_difference(own_state, weights).rstrip('.')}. Name the model that was trained, "
+            "as module:callable."
+        )
+    return found
+
+
+def _build_network(spec: MultiSpec, root: str, weights: Weights) -> nn.Module:
+    """Build the trunk and the trained heads. Tasks without data have no trained head."""
+    trunk = built("trunk", model_source(spec.trunk, root))
+    heads = {}
+    for name, task in spec.tasks.items():
+        head = built(f"model of {name}", model_source(task.model, root))
+        if all(f"heads.{name}.{key}" in weights for key in head.state_dict()):
+            heads[name] = head
+    return MultiTaskNet(trunk, heads, {})
+
+
+def _stand_in_samples(weights: Weights, signature: Signature) -> Tensor:
+    """Return random samples from which a clustering model can be built for loading."""
+    tables = [values for values in weights.values() if values.dim() == 2]
+    shape = signature.inputs[0].shape if signature.inputs else tables[0].shape[1:]
+    num_clusters = max((len(values) for values in weights.values() if values.dim()), default=1)
+    return torch.randn(num_clusters + 1, *shape)
+
+
+def _with_shared(weights: Weights, own_state: Weights) -> Weights:
+    """Add the other names of tied weights, which safetensors stores only once."""
+    stored = {id(own): weights[name] for name, own in own_state.items() if name in weights}
+    shared = {name: stored[id(own)] for name, own in own_state.items() if id(own) in stored}
+    return {**shared, **weights}
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """A module with its trained weights, and the source that they came from."""
+
+    module: nn.Module
+    version: str
+    source: Source
+    signature: Signature
+    metrics: Mapping[str, float] = field(default_factory=dict)  # evaluation metrics, if known
+    policy_task: ReinforcementTask | None = None  # set if the module is a policy
+
+
+def load(
+    run: str | Path,
+    step: str | int = BEST,
+    *,
+    device: str | None = None,
+    model: ModelSource | None = None,
+    runs: str | Path = DEFAULT_RUNS_FOLDER,
+    raw: bool = False,
+) -> nn.Module:
+    """Load the trained model of a run as a plain torch module.
+
+    A reinforcement learning policy with continuous actions returns them scaled for the
+    environment, and one with discrete actions returns logits. Both get the method
+    `action(observations, action_mask=None)`. It takes a batch of observations and optionally a
+    mask of the allowed actions for each, and returns the actions that the environment takes.
+
+    Args:
+        run: The name or folder of a run. For a run with several separate tasks, use `RUN/TASK`. A
+            safetensors file, the folder of a Hugging Face model or adapter, or a name on the Hub is
+            also accepted.
+        step: `"best"`, `"latest"`, or a step that has a checkpoint. If the run has no best weights,
+            the latest are loaded with a warning.
+        device: The device to load the model on. The default is a GPU if there is one.
+        model: How to build the model if the run does not record it, as for a script: a function, a
+            class, a module to load the weights into, or a `module:callable` string. For a policy
+            whose environment the job cannot name, as in a notebook, pass the task that was trained.
+        runs: The folder in which runs are looked up by name.
+        raw: If true, return a policy's bare network, without action scaling or `action`.
+
+    Returns:
+        The module with its trained weights, in evaluation mode.
+
+    Raises:
+        JobError: If the run or the device does not exist, or the model cannot be built.
+        CheckpointError: If the weights are damaged or do not fit the model.
+
+    >>> load("runs/none")
+    Traceback (most recent call last):
+    coterie.errors.JobError: ...runs/none...
+    """
+    trained = load_trained(Source.find(run, runs), step, device=device, model=model)
+    if trained.policy_task is not None and not raw:
+        add_actions(trained.module, trained.policy_task)
+    return trained.module
+
+
+def load_trained(
+    source: Source,
+    step: str | int = BEST,
+    *,
+    device: str | None = None,
+    model: ModelSource | None = None,
+) -> TrainedModel:
+    """Build the model of a source, load its weights, and move it to a device."""
+    if source.is_huggingface and model is None:
+        loader = load_adapter_folder if source.is_adapter else load_folder
+        module = _move(loader(source.path), device)
+        return TrainedModel(module, source.newest_version(), source, Signature())
+    stored, weights = read_stored(source, step)
+    signature = source.signature() or Signature()
+    task = _policy_task(source, model)
+    if task is not None and (model is None or isinstance(model, ReinforcementTask)):
+        with fork_random_state():
+            module = load_weights(task.build(), weights)
+    elif model is not None:
+        module = load_weights(built_by_user(model, source), weights)
+        remove_actions(module)  # an earlier `load` may have filled the same module
+    elif isinstance(source.spec, LanguageModelSpec):
+        module = build_language_model(source, weights)
+    elif source.spec is None or _is_anonymous(source.spec):
+        raise JobError(
+            f"It is not known which model the weights in {source.path} belong to. Name the "
+            "function or class that builds it, with model=... or --model module:callable."
+        )
+    else:
+        module = build_from_job(source.spec, source.root, weights, signature)
+    module = _move(module, device)
+    return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:
+    """Rebuild the task of a reinforcement learning run, or return None if that is impossible."""
+    spec = source.spec.as_stored() if isinstance(source.spec, ReinforcementSpec) else None
+    if isinstance(model, ReinforcementTask):
+        version = spec.space_version if spec is not None else None
+        return replace(model, space_version=version or model.space_version)
+    if spec is None or (model is None and _is_anonymous(spec)):
+        return None
+    if model is not None:  # the user's module replaces the network, and only the spaces are read
+        spec = spec.model_copy(update={"model": None})
+    try:
+        with fork_random_state():
+            task = reinforcement_task("policy", spec, source.root)
+            _ = task.spaces  # makes the environment
+    except JobError as error:
+        if model is None:
+            raise
+        say_once(
+            "The policy returns the raw outputs of its network, because its task could not be "
+            f"built ({error}). To get actions, pass the task itself as `model`."
+        )
+        return None
+    return task
+
+
+def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
+    """Give a policy its served inputs and outputs. Other models are left unchanged."""
+    if (task := trained.policy_task) is None:
+        return trained
+    signature = trained.signature if trained.signature.inputs else describe_data(task)
+    if use.shape is not None:
+        observations = signature.inputs[0].model_copy(update={"shape": tuple(use.shape)})
+        signature = signature.model_copy(update={"inputs": (observations,)})
+    if not use.raw:
+        signature = serve_actions(trained.module, task, signature)
+    if len(signature.inputs) > 1 and (use.transform or use.tokenizer):
+        raise JobError(
+            "This policy takes an `action_mask` as a second input, so `use` cannot set a transform "
+            "or tokenizer. Remove that key, or add `--use raw=true` for logits."
+        )
+    return replace(trained, signature=signature)
+
+
+def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights]:
+    """Find and read the weights of a step."""
+    for attempt in range(MAX_TRIES):
+        stored = source.weights(step)
+        try:
+            weights = {n: v for path in stored.paths for n, v in read_weights(path).items()}
+            break
+        except FileNotFoundError:
+            if attempt == MAX_TRIES - 1:
+                raise
+    say_once(stored.note)
+    return stored, weights
+
+
+def _move(module: nn.Module, device: str | None) -> nn.Module:
+    """Move a module to a device, or raise `JobError` if the device is unavailable."""
+    try:
+        return module.to(device or device_for(module, best_device()))
+    except (RuntimeError, AssertionError, TypeError) as error:
+        raise JobError(
+            f"torch cannot use the device {device!r} here ({quoted(error):.200}). Choose another, "
+            "such as cpu."
+        ) from error
+
+
+def _is_anonymous(spec: AnySpec) -> bool:
+    """Check whether only the process that trained the model could build it."""
+    model = getattr(spec, "model", None) or getattr(spec, "trunk", None)
+    return isinstance(model, CallableRef) and model.call.startswith(f"{THIS_PROCESS}:")
+
+
+def built_by_user(model: ModelSource, source: Source) -> nn.Module:
+    """Build the model that the user passed. A module is returned without being copied."""
+    if isinstance(model, nn.Module):
+        return model
+    made: Any = model
+    if isinstance(model, str):
+        ref = validate(CallableRef, {"call": model}, "model", "the model", "name a function")
+        made = model_source(ref, source.find_root([ref.call.partition(":")[0]]))
+    with fork_random_state():
+        return built("model", made)
+
+
+@functools.cache
+def say_once(note: str) -> None:
+    if note:
+        print(f"{WARNING_PREFIX}{note}", file=sys.stderr)

@@ -1,0 +1,64 @@
+"""Loads an engine from a run, an adapter folder, a model folder or a name on the Hub."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.errors import JobError
+from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.machine.torch_modules import base_model
+from coterie.runs.checkpoints.stored_weights import BEST
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
+from coterie.serving.loading.language_run import load_run_tokenizer
+from coterie.serving.loading.load import TrainedModel, load_trained
+from coterie.serving.loading.source import Source
+from coterie.serving.models.huggingface import TOKENS, can_generate, load_tokenizer, tokenizer_name
+
+TOKENIZER_FILES = ("tokenizer_config.json", "tokenizer.json")
+
+
+def load_engine(
+    source: str | Path,
+    step: str | int = BEST,
+    *,
+    device: str | None = None,
+    runs: str | Path = DEFAULT_RUNS_FOLDER,
+    options: EngineOptions | None = None,
+) -> Engine:
+    """Load a language model with its tokenizer, or raise `JobError` if the source has none."""
+    trained = load_trained(Source.find(source, runs), step, device=device)
+    if not is_language_model(trained.module):
+        raise JobError(
+            f"{source} holds a {type(base_model(trained.module)).__name__}, which is not a causal "
+            "language model. Use it with `coterie predict` or `coterie serve`."
+        )
+    return Engine(trained.module, find_tokenizer(trained), options)
+
+
+def is_language_model(module: nn.Module) -> bool:
+    """Check whether a module continues texts, unlike an encoder or an encoder-decoder model."""
+    model: Any = base_model(module)
+    if not can_generate(model) or not hasattr(model, "config"):
+        return False
+    return model.main_input_name == TOKENS and not model.config.is_encoder_decoder
+
+
+def find_tokenizer(trained: TrainedModel, name: str | None = None) -> Any:
+    """Load the named tokenizer, or else the source's own, or else that of its base model."""
+    source = trained.source
+    if name := name or getattr(getattr(source.spec, "use", None), "tokenizer", None):
+        return load_tokenizer(name, source.root)
+    if isinstance(source.spec, LanguageModelSpec):
+        return load_run_tokenizer(source)
+    has_own = any((source.path / file).is_file() for file in TOKENIZER_FILES)
+    if source.is_huggingface and (has_own or not source.is_adapter):
+        return load_tokenizer(str(source.path.resolve()), source.root)
+    if name := tokenizer_name(trained.module):
+        return load_tokenizer(name, source.root)
+    raise JobError(
+        f"It is not known which tokenizer {source.name} needs. Name it with --use tokenizer=NAME."
+    )

@@ -1,0 +1,142 @@
+"""Finds a model's source: a run, one of its tasks, a weights file, or a Hugging Face model."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.config.job import Job, load_job
+from coterie.config.task_specs import AnySpec, SeparateSpec
+from coterie.config.user_code import called_names
+from coterie.data.pretrained.hub import download, is_hub_name
+from coterie.errors import JobError
+from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
+from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
+from coterie.runs.signature import Signature, read_signature
+from coterie.serving.serving_log import is_serving_log
+
+WEIGHTS_SUFFIX = ".safetensors"
+HUGGINGFACE_FILE = "config.json"
+ADAPTER_FILE = "adapter_config.json"
+
+
+@dataclass(frozen=True)
+class Source:
+    """Weights on disk, and what is known about their model."""
+
+    path: Path  # a run folder, a weights file, or the folder of a Hugging Face model or adapter
+    name: str
+    job: Job | None = None
+    learner: str = ""  # set for one of several separate tasks
+    task: str = ""
+
+    @classmethod
+    def find(cls, source: str | Path, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Source:
+        """Find a source by path, run name or Hub name. `RUN/TASK` names one of several tasks.
+
+        Raises:
+            JobError: If there is no such source.
+        """
+        path = Path(source)
+        if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
+            return cls(path, path.stem)
+        if (folder := cls(path, path.resolve().name)).is_huggingface:
+            return folder
+        run, _, task = str(source).rpartition("/")
+        if run and is_run(run, Path(runs)) and not is_run(str(source), Path(runs)):
+            return cls._of_run(find_run(run, Path(runs)), task)
+        is_local = run in (Path(runs).name, DEFAULT_RUNS_FOLDER.name) or Path(runs, run).exists()
+        if is_hub_name(str(source)) and not is_local:
+            return cls._of_hub(str(source))
+        return cls._of_run(find_run(str(source), Path(runs), lambda f: not is_serving_log(f)), "")
+
+    @classmethod
+    def _of_hub(cls, name: str) -> Source:
+        try:
+            found = cls(download(name), name.rpartition("/")[2])
+        except JobError as error:
+            raise JobError(f"{name!r} is neither a run folder nor a run's name. {error}") from error
+        if not found.is_huggingface:
+            raise JobError(f"{name} has no {HUGGINGFACE_FILE}. Name a model for transformers.")
+        return found
+
+    @classmethod
+    def _of_run(cls, folder: Path, learner: str) -> Source:
+        if is_serving_log(folder):
+            raise JobError(
+                f"{folder} is the log of a server, and has no weights. Name the run that was "
+                "served."
+            )
+        job_file = folder / "job.yaml"
+        job = load_job(job_file) if job_file.is_file() else None
+        name = folder.resolve().name
+        spec = job.task if job is not None else None
+        students: Mapping[str, str] = spec.students if isinstance(spec, SeparateSpec) else {}
+        if learner not in students and not (not learner and len(students) < 2):
+            if not students:
+                raise JobError(f"{name} has a single task. Name the run without /{learner}.")
+            problem = f"has no task {learner}" if learner else "has several tasks"
+            raise JobError(
+                f"{name} {problem}. Choose one of {', '.join(students)}, as in "
+                f"{name}/{next(iter(students))}."
+            )
+        learner = learner or next(iter(students), "")
+        full_name = f"{name}-{learner}" if learner else name
+        return cls(folder, full_name, job, learner, students.get(learner, ""))
+
+    @property
+    def is_run(self) -> bool:
+        """Whether it is the folder of a run."""
+        return self.path.is_dir() and not self.is_huggingface
+
+    @property
+    def is_huggingface(self) -> bool:
+        """Whether it is a folder that `save_pretrained` wrote."""
+        return any((self.path / name).is_file() for name in (HUGGINGFACE_FILE, ADAPTER_FILE))
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether it is a folder with a PEFT adapter but without its base model."""
+        return self.is_huggingface and not (self.path / HUGGINGFACE_FILE).is_file()
+
+    @property
+    def spec(self) -> AnySpec | None:
+        """The job's task specification, or None for a script or a source without a job."""
+        spec = self.job.task if self.job is not None else None
+        return spec.tasks[self.task] if isinstance(spec, SeparateSpec) else spec
+
+    @property
+    def root(self) -> str:
+        """The folder of the user's code, which differs from the job's if the run has moved."""
+        if self.job is None:
+            return str(Path.cwd())
+        modules = {call.partition(":")[0] for call in called_names(self.job)}
+        return self.find_root(modules, [self.job.script.path] if self.job.script else [])
+
+    def find_root(self, modules: Collection[str], files: Collection[str] = ()) -> str:
+        """Return the folder that holds one of these modules or files, or else the job's."""
+        folders = [Path.cwd(), *([self.path.resolve().parents[1]] if self.is_run else [])]
+        if self.job is not None:
+            folders.insert(0, Path(self.job.root))
+        names = [top for m in modules for top in (m.partition(".")[0], f"{m.partition('.')[0]}.py")]
+        holding = (f for f in folders if any((f / name).exists() for name in [*names, *files]))
+        return str(next(holding, next(f for f in folders if f.is_dir())))
+
+    def signature(self) -> Signature | None:
+        """Return the model signature that the run has stored."""
+        return read_signature(self.path, self.task) if self.is_run else None
+
+    def weights(self, step: str | int = BEST) -> StoredWeights:
+        """Find the weights file of a step."""
+        if self.is_run:
+            return find_weights(self.path, step, self.learner, self.task)
+        return StoredWeights(self.path, self.newest_version())
+
+    def newest_version(self, step: str | int = BEST) -> str:
+        """Return the version that `weights` would find, without reading the weights."""
+        if self.is_run:
+            return newest_run_version(self.path, step, self.learner, self.task)
+        newest = max(path.stat().st_mtime for path in (self.path, *self.path.glob("*")))
+        return str(int(newest))

@@ -1,0 +1,53 @@
+"""The history of a chat with a language model, kept within the model's context."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from coterie.errors import JobError
+from coterie.llm.generation.request import Request, Sampling
+from coterie.serving.models.language_model import LanguageModel
+from coterie.serving.models.model import ServedModel
+
+
+@dataclass
+class Conversation:
+    """A system message, and the messages of the user and the assistant in turn."""
+
+    model: LanguageModel
+    system: str = ""
+    messages: list[dict[str, str]] = field(default_factory=list)
+
+    @classmethod
+    def start(cls, model: ServedModel, system: str) -> Conversation:
+        """Prepare a model for a chat, or raise `JobError` if it cannot chat."""
+        if not isinstance(model, LanguageModel):
+            raise JobError(
+                f"{model.name} is not a causal language model with a tokenizer, so it cannot "
+                "chat. Use `coterie predict` instead."
+            )
+        if obstacle := model.start_engine():
+            raise JobError(obstacle)
+        return cls(model, system)
+
+    def ask(self, text: str, sampling: Sampling, max_tokens: int) -> tuple[Request, int]:
+        """Add a user's message. Return its request, and how many old messages had to be dropped."""
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        messages = [*self.messages, {"role": "user", "content": text}]
+        limits = self.model.engine.limits
+        max_prompt_tokens = limits.context_tokens - min(max_tokens, limits.context_tokens // 4)
+        for start in range(0, len(messages), 2):
+            request = self.model.chat_request([*system, *messages[start:]])
+            if len(request.prompt) <= max_prompt_tokens:
+                break
+        limits.check(request)
+        self.messages = messages[start:]
+        return replace(request, sampling=sampling, max_tokens=max_tokens), start
+
+    def add_response(self, text: str) -> None:
+        """Add the assistant's response to the last message, even if it was interrupted."""
+        self.messages.append({"role": "assistant", "content": text})
+
+    def clear(self) -> None:
+        """Forget everything but the system message."""
+        self.messages = []

@@ -1,0 +1,248 @@
+"""Loads Hugging Face models, tokenizers and image processors, and generates text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from coterie.config.installed import require_package
+from coterie.data.arrays import TensorSpec
+from coterie.errors import JobError, quoted
+from coterie.machine.torch_modules import accepts, base_model, device_of
+from coterie.runs.signature import InputTensor, Signature
+from coterie.serving.inputs.preprocessing import as_text
+from coterie.serving.models.model import Arrays, Batching
+from coterie.serving.models.sentence_embeddings import SentenceEncoder
+from coterie.tasks.datasets.data_signature import INPUT
+
+TOKENS, IMAGES = "input_ids", "pixel_values"  # input names of Hugging Face models
+MASK, SEGMENTS = "attention_mask", "token_type_ids"
+NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
+MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
+
+
+def load_folder(folder: Path, **options: Any) -> nn.Module:
+    """Load a folder's model in evaluation mode, without unpickling any weights."""
+    require_package("transformers", str(folder))
+    import transformers
+
+    transformers.utils.logging.disable_progress_bar()  # Local folders load quickly.
+    config = _load(transformers.AutoConfig.from_pretrained, folder, trust_remote_code=False)
+    architecture = next(iter(config.architectures or ()), "")
+    model_class = getattr(transformers, architecture, transformers.AutoModel)
+    module: nn.Module = _load(model_class.from_pretrained, folder, use_safetensors=True, **options)
+    return module.eval()
+
+
+def load_tokenizer(name: str, root: str | Path) -> Any:
+    """Load a tokenizer from a folder, which may be relative to `root`, or by Hub ID."""
+    require_package("transformers", "a tokenizer")
+    import transformers
+
+    folder = Path(root, name)
+    source = folder if folder.is_dir() else name
+    # By default, transformers asks for consent on standard input, where a chat's messages arrive.
+    tokenizer = _load(transformers.AutoTokenizer.from_pretrained, source, trust_remote_code=False)
+    # Without its files, transformers builds a tokenizer for which every word is unknown.
+    if set(tokenizer.get_vocab()) <= {*tokenizer.all_special_tokens, "▁"}:
+        raise JobError(
+            f"{name} has no tokenizer files. Save the tokenizer there with save_pretrained, or "
+            "name it with --use tokenizer=NAME."
+        )
+    return tokenizer
+
+
+def load_image_processor(name: str, root: str | Path) -> Any:
+    """Load an image processor from a folder, which may be below `root`, or by Hub ID."""
+    require_package("transformers", "an image processor")
+    require_package("PIL", "an image processor")
+    import transformers
+
+    folder = Path(root, name)
+    try:
+        return transformers.AutoImageProcessor.from_pretrained(
+            str(folder) if folder.is_dir() else name, trust_remote_code=False
+        )
+    except (OSError, ValueError, ImportError) as error:
+        raise JobError(
+            f"The image processor of {name} cannot be loaded: {quoted(error):.300}. Save it there "
+            "with save_pretrained, or name a transform with --use transform=my_task:prepare."
+        ) from error
+
+
+def max_tokens(module: nn.Module, tokenizer: Any) -> int | None:
+    """Return the longest sequence that tokenizer and model allow, or None without a limit."""
+    config = getattr(base_model(module), "config", None)
+    limits = [tokenizer.model_max_length, getattr(config, "max_position_embeddings", None)]
+    for name, part in module.named_modules():
+        # RoBERTa and its relatives count positions from the padding index.
+        if name.endswith("position_embeddings") and getattr(part, "padding_idx", None) is not None:
+            limits.append(len(part.weight) - part.padding_idx - 1)
+    return min((int(each) for each in limits if each and 0 < each < NO_LIMIT), default=None)
+
+
+def tokenizer_name(module: nn.Module) -> str:
+    """Return the Hub ID or folder that the model was loaded from, or "" if it has none."""
+    config = getattr(base_model(module), "config", None)
+    return str(getattr(config, "name_or_path", None) or "")
+
+
+def describe_inputs(module: nn.Module) -> Signature:
+    """Return the signature of a Hugging Face model for tokens, images or audio."""
+    main = str(getattr(module, "main_input_name", TOKENS))
+    if main == TOKENS:
+        names = (TOKENS, MASK, SEGMENTS) if _reads_segments(module) else (TOKENS, MASK)
+        tokens = (InputTensor(name=n, datatype="INT64", shape=(-1,)) for n in names)
+        return Signature(inputs=tuple(tokens))
+    shape = _image_shape(module) if main == IMAGES else (-1,)
+    return Signature(inputs=(InputTensor(name=main, datatype="FP32", shape=shape),))
+
+
+def _reads_segments(module: nn.Module) -> bool:
+    """Check whether the model takes `token_type_ids` to tell the texts of a pair apart."""
+    if not accepts(module.transformer if isinstance(module, SentenceEncoder) else module, SEGMENTS):
+        return False
+    with suppress(JobError):
+        return SEGMENTS in load_tokenizer(tokenizer_name(module), ".").model_input_names
+    return bool(getattr(module.config, "type_vocab_size", 0) > 1)
+
+
+def _image_shape(module: nn.Module) -> tuple[int, ...]:
+    """Return the image shape, with a dynamic height and width if the model allows that."""
+    config = getattr(module, "config", None)
+    num_channels, size = getattr(config, "num_channels", 3), getattr(config, "image_size", None)
+    if not size:
+        return num_channels, -1, -1
+    height, width = (size, size) if isinstance(size, int) else size[-2:]
+    other = torch.zeros(1, num_channels, height // 2, width // 2, device=device_of(module))
+    try:
+        with torch.inference_mode():
+            module(other)
+    except (ValueError, RuntimeError):
+        return num_channels, height, width
+    return num_channels, -1, -1
+
+
+def with_any_length(signature: Signature) -> Signature:
+    """Make all dimensions dynamic, since sampled texts may have equal lengths by chance."""
+    inputs = tuple(i.model_copy(update={"shape": (-1,) * len(i.shape)}) for i in signature.inputs)
+    return signature.model_copy(update={"inputs": inputs})
+
+
+def class_names(module: nn.Module) -> tuple[str, ...]:
+    """Return the class names from a classifier's configuration."""
+    config = getattr(base_model(module), "config", None)
+    names = getattr(config, "id2label", None) or {}
+    found = tuple(str(names[number]) for number in sorted(names))
+    return () if found == tuple(f"LABEL_{number}" for number in range(len(found))) else found
+
+
+def is_classifier(module: nn.Module) -> bool:
+    """Check whether the model returns the logits of single-label classification."""
+    base = base_model(module)
+    config = getattr(base, "config", None)
+    is_single_label = getattr(config, "problem_type", None) in (None, "single_label_classification")
+    return type(base).__name__.endswith("Classification") and is_single_label
+
+
+def can_generate(module: nn.Module) -> bool:
+    """Check whether the model can generate text."""
+    check = getattr(module, "can_generate", None)
+    return callable(check) and bool(check())
+
+
+@dataclass(frozen=True)
+class TextGenerator:
+    """Generates text with a language model, without sampling."""
+
+    name: str
+    version: str
+    module: Any
+    tokenizer: Any
+    batching: Batching = field(default_factory=Batching)
+    max_tokens: int | None = None  # replaces the generation config's `max_new_tokens`
+
+    inputs = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
+    outputs = (TensorSpec("output", "BYTES", (-1,), "text"),)
+    class_names = ()
+
+    def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
+        """Generate a continuation of each prompt."""
+        texts = [as_text(raw) for raw in inputs[INPUT]]
+        if not all(texts):
+            raise JobError("A prompt is empty. Send some text for the model to continue.")
+        encoded = self.encode(texts)
+        num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
+        if len(texts) > 1 and num_new < self._num_new_tokens(0):
+            # A long prompt would shorten the continuations of the others.
+            alone = [self.predict({INPUT: each}) for each in np.split(inputs[INPUT], len(texts))]
+            return {"output": np.concatenate([each["output"] for each in alone])}
+        with torch.inference_mode():
+            tokens = self.module.generate(
+                **encoded, do_sample=False, max_new_tokens=num_new, **self.special_tokens()
+            )
+        if not self.module.config.is_encoder_decoder:
+            tokens = tokens[:, encoded["input_ids"].shape[1] :]
+        found = self.tokenizer.batch_decode(tokens, skip_special_tokens=True)
+        return {"output": np.array(found, dtype=object)}
+
+    def encode(self, texts: list[str]) -> Any:
+        """Tokenize prompts with left padding, and move them to the model's device."""
+        self.tokenizer.padding_side = "left"
+        if self.tokenizer.pad_token is None:
+            self.tokenizer.pad_token = self.tokenizer.eos_token
+        encoded = self.tokenizer(
+            texts,
+            padding=True,
+            truncation=self.module.config.is_encoder_decoder,
+            verbose=False,
+            return_tensors="pt",
+        )
+        return encoded.to(device_of(self.module))
+
+    def special_tokens(self) -> dict[str, Any]:
+        """Return the arguments of `generate` that name special tokens."""
+        return {"pad_token_id": self.tokenizer.pad_token_id}
+
+    @property
+    def default_max_tokens(self) -> int:
+        """The length of the longest text that `predict` generates."""
+        configured = self.max_tokens or self.module.generation_config.max_new_tokens
+        return int(configured or MAX_NEW_TOKENS)
+
+    def _num_new_tokens(self, num_given: int) -> int:
+        """Return the configured number of new tokens, limited by the context."""
+        config = self.module.config
+        wanted = self.default_max_tokens
+        limit = getattr(config, "max_position_embeddings", None)
+        if config.is_encoder_decoder or limit is None:
+            return wanted
+        if num_given >= limit:
+            raise JobError(
+                f"A prompt has {num_given} tokens, but the model needs fewer than {limit}. "
+                "Shorten it."
+            )
+        return int(min(wanted, limit - num_given))
+
+
+def _load(load: Callable[..., Any], source: str | Path, **options: Any) -> Any:
+    try:
+        return load(str(source), **options)
+    except (OSError, ValueError, ImportError) as error:
+        if "trust_remote_code" in str(error):
+            raise JobError(
+                f"{source} needs to run its own Python code, which is allowed only for a run of "
+                "`coterie finetune --trust-remote-code`. Use such a run, or another model."
+            ) from error
+        raise JobError(
+            f"Cannot load {source} ({quoted(error)}). Save the model and its tokenizer there with "
+            "save_pretrained, with the weights in safetensors format."
+        ) from error

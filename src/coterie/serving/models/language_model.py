@@ -1,0 +1,212 @@
+"""A causal language model as `predict` and `serve` use it, for texts, chats and token ids."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from coterie.data.arrays import TensorSpec
+from coterie.errors import JobError
+from coterie.llm.chat_template import PLAIN_TEMPLATE, render_prompt
+from coterie.llm.generation.base_engine import BaseEngine, end_tokens
+from coterie.llm.generation.choose_runner import UnsupportedModel
+from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.generation.request import Output, Request, Sampling
+from coterie.llm.generation.text import token_bytes
+from coterie.machine.torch_modules import device_of
+from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
+from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
+from coterie.serving.models.model import Arrays
+from coterie.serving.models.torch_model import OUTPUT, TorchModel, as_array
+from coterie.tasks.datasets.data_signature import INPUT
+
+MAX_RESPONSE_TOKENS = 512  # for a chat model, which usually ends its response earlier
+NEXT_TURNS = ("\n\nUser:", "\nUser:")  # A base model continues the plain template with these.
+TOKEN_INPUTS = tuple(TensorSpec(name, "INT64", (-1, -1)) for name in (TOKENS, MASK))
+SAMPLING_SETTINGS = ("temperature", "top_p", "top_k", "min_p")
+# The settings of a generation config that the engine applies, or that do not affect greedy text.
+ENGINE_SETTINGS = frozenset(
+    {
+        *SAMPLING_SETTINGS,
+        *("do_sample", "repetition_penalty", "max_new_tokens", "max_length"),
+        *("bos_token_id", "eos_token_id", "pad_token_id", "use_cache", "cache_implementation"),
+        *("output_attentions", "output_hidden_states", "transformers_version"),
+    }
+)
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+@dataclass(frozen=True)
+class LanguageModel(TextGenerator):
+    """Responds to texts greedily, and to token ids with their logits.
+
+    If the tokenizer has a chat template, a text is a user's message. Otherwise it is continued.
+    """
+
+    columns: tuple[str, ...] = ()
+    applies_template: bool = False  # to the texts that `predict` gets
+    # Describes the same module as a function from tokens to logits, which can be exported.
+    as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
+    async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
+    # Holds the engine, or the reason why there is none. Renamed copies of the model share it.
+    _engine: list[BaseEngine | str] = field(default_factory=list, repr=False)
+
+    preprocessing = Preprocessing(TextGenerator.inputs, dict, (TOKEN_INPUTS[:1], TOKEN_INPUTS))
+
+    def start_engine(self, max_running: int = EngineOptions.max_running) -> str:
+        """Build the engine unless it exists. Return why the model cannot have one, or else ""."""
+        if not self._engine:
+            try:
+                self._engine.append(Engine(self.module, self.tokenizer, EngineOptions(max_running)))
+            except UnsupportedModel as error:
+                self._engine.append(str(error))
+        return self._engine[0] if isinstance(self._engine[0], str) else ""
+
+    @property
+    def engine(self) -> BaseEngine:
+        """The generation engine. It is built on demand, because it prevents an export."""
+        if obstacle := self.start_engine():
+            raise JobError(obstacle)
+        assert isinstance(self._engine[0], BaseEngine)
+        return self._engine[0]
+
+    @cached_property
+    def end_tokens(self) -> frozenset[int]:
+        """The tokens that end a response."""
+        return end_tokens(self.module.generation_config, self.tokenizer)
+
+    @cached_property
+    def needs_generate(self) -> bool:
+        """Whether the generation config has settings, such as beams, that the engine lacks."""
+        settings = self.module.generation_config.to_diff_dict()
+        return any(name not in ENGINE_SETTINGS and name[0] != "_" for name in settings)
+
+    @property
+    def starts_with_space(self) -> bool:
+        """Whether the template leaves the space before a response for the model to generate."""
+        return (self.tokenizer.chat_template or PLAIN_TEMPLATE) == PLAIN_TEMPLATE
+
+    @property
+    def default_max_tokens(self) -> int:
+        is_set = self.max_tokens or self.module.generation_config.max_new_tokens
+        if self.applies_template and not is_set:
+            return MAX_RESPONSE_TOKENS
+        return super().default_max_tokens
+
+    def special_tokens(self) -> dict[str, Any]:
+        padding = self.tokenizer.pad_token_id
+        padding = min(self.end_tokens, default=0) if padding is None else padding
+        return {"pad_token_id": padding, "eos_token_id": [*self.end_tokens] or None}
+
+    def token_bytes(self, token: int) -> bytes:
+        return token_bytes(self.tokenizer, token)
+
+    def sampling(self, **given: Any) -> Sampling:
+        """Complete the given fields with those that the model's generation config recommends."""
+        config = self.module.generation_config
+        names = ("repetition_penalty", *(SAMPLING_SETTINGS if config.do_sample else ()))
+        known = {name: value for name in names if (value := getattr(config, name)) is not None}
+        return Sampling(**known | given)
+
+    def tokenize(self, text: str) -> tuple[int, ...]:
+        """Return the token ids of a text that is to be continued."""
+        return tuple(self.tokenizer(text, verbose=False)["input_ids"]) if text else ()
+
+    def chat_request(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Mapping[str, Any]] | None = None,
+    ) -> Request:
+        """Return a request for the assistant's next message."""
+        prompt = tuple(render_prompt(self.tokenizer, messages, tools))
+        return Request(prompt, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
+
+    def text_requests(self, inputs: Arrays) -> list[Request] | None:
+        """Return the engine's requests for the inputs of `predict`, or None if it is not used."""
+        if INPUT not in inputs or self.needs_generate or self.start_engine():
+            return None
+        sampling, max_tokens = self.sampling(temperature=0.0), self.default_max_tokens
+        requests = [self._text_request(as_text(raw)) for raw in inputs[INPUT]]
+        for request in requests:
+            self.engine.limits.check(request)
+        return [replace(each, sampling=sampling, max_tokens=max_tokens) for each in requests]
+
+    def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
+        """Generate a response to each text, or compute the logits of token ids."""
+        if TOKENS in inputs:
+            return {OUTPUT: self._logits(inputs)}
+        if (requests := self.text_requests(inputs)) is None:
+            return super().predict(inputs)
+        return self.text_outputs(self.generate(requests))
+
+    def text_outputs(self, texts: Sequence[str]) -> dict[str, NDArray[Any]]:
+        """Return the outputs of `predict` for the texts that the engine has generated."""
+        prefix = " " if self.applies_template and self.starts_with_space else ""
+        return {OUTPUT: np.array([text.removeprefix(prefix) for text in texts], dtype=object)}
+
+    def generate(self, requests: Sequence[Request]) -> list[str]:
+        """Return the text of each response, and warn about those that are cut off."""
+        responses = self._generate(requests)
+        num_cut = sum(outputs[-1].finish_reason == "length" for outputs in responses)
+        if num_cut and self.applies_template:
+            _LOGGER.warning(
+                "%d of %d responses were cut off at %d tokens or at the end of the context. Allow "
+                "longer ones with --use max_tokens=N.",
+                *(num_cut, len(responses), self.default_max_tokens),
+            )
+        return ["".join(output.text for output in outputs) for outputs in responses]
+
+    def encode(self, texts: list[str]) -> Any:
+        """Pad the prompts for `generate`, without changing the tokenizer that threads share."""
+        prompts = [self._text_request(text).prompt for text in texts]
+        length, padding = max(map(len, prompts)), self.special_tokens()["pad_token_id"]
+        rows = {
+            TOKENS: [[padding] * (length - len(each)) + [*each] for each in prompts],
+            MASK: [[0] * (length - len(each)) + [1] * len(each) for each in prompts],
+        }
+        return {name: torch.tensor(v, device=device_of(self.module)) for name, v in rows.items()}
+
+    def _text_request(self, text: str) -> Request:
+        if self.applies_template and text:
+            return self.chat_request([{"role": "user", "content": text}])
+        return Request(self.tokenize(text))
+
+    def _generate(self, requests: Sequence[Request]) -> list[list[Output]]:
+        responses: dict[int, list[Output]] = {self.engine.add(each): [] for each in requests}
+        try:
+            while self.engine.num_requests:
+                for number, output in self.engine.step():
+                    if isinstance(output, Exception):
+                        raise output
+                    responses[number].append(output)
+        except BaseException:
+            self.engine.reset()
+            raise
+        return [*responses.values()]
+
+    def _logits(self, inputs: Arrays) -> NDArray[Any]:
+        config, ids_BT = self.module.config.get_text_config(), inputs[TOKENS]
+        if ids_BT.min() < 0 or ids_BT.max() >= config.vocab_size:
+            raise JobError(
+                f"{TOKENS} has a token that the model does not know. Use tokens from 0 to "
+                f"{config.vocab_size - 1}."
+            )
+        if 0 < (limit := getattr(config, "max_position_embeddings", None) or 0) < ids_BT.shape[1]:
+            raise JobError(
+                f"{TOKENS} has {ids_BT.shape[1]} tokens in a row, but the model reads at most "
+                f"{limit}. Shorten it."
+            )
+        if inputs.get(MASK, ids_BT).shape != ids_BT.shape:
+            raise JobError(f"{MASK} and {TOKENS} differ in shape. Send a value for each token.")
+        tensors = {name: as_tensor(v).to(device_of(self.module)) for name, v in inputs.items()}
+        with torch.inference_mode():  # One row at a time, because rows may be different clients'.
+            rows = ({n: v[row : row + 1] for n, v in tensors.items()} for row in range(len(ids_BT)))
+            return np.concatenate([as_array(self.module(**row).logits) for row in rows])

@@ -1,0 +1,283 @@
+"""Makes a trained policy return the actions that its environment takes.
+
+Shape suffixes: B observations, P players, W columns of a game's table, A discrete choices,
+X components of an action, M entries of an action mask.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from coterie.errors import JobError
+from coterie.machine.torch_device import move_tensor
+from coterie.machine.torch_modules import device_of
+from coterie.runs.signature import InputTensor, Signature
+from coterie.serving.models.torch_model import name_outputs
+from coterie.tasks.environments import Spaces, games
+from coterie.tasks.environments.layouts import Bounds, Choices
+from coterie.tasks.environments.make import Game, is_array_native
+from coterie.tasks.environments.probe import sample_steps
+from coterie.tasks.environments.spaces import MASK
+from coterie.tasks.multi_agent import IPPO
+from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
+from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
+from coterie.tasks.reinforcement.actor_critic import RecurrentActorCritic
+from coterie.tasks.reinforcement.base import ReinforcementTask, original_forward, patch, unpatch
+from coterie.tasks.reinforcement.masks import best_allowed, call_policy
+from coterie.tasks.reinforcement.table_task import QLearning
+
+OUTPUT, ACTION = "output", "action"
+# These policies take the argmax, or use the outputs as continuous actions.
+PLAIN_POLICIES = (PPO.policy, DQN.policy, SAC.policy, QLearning.policy, Algorithm.policy)
+
+
+class ActionDecoder:
+    """A tensor implementation of `ActionMap`, which can be exported.
+
+    >>> bounds = Bounds.of(np.float32([10]), np.float32([30]), space_version=2)
+    >>> ActionDecoder(Spaces((1,), action_size=1, actions=bounds))(torch.tensor([[0.5], [9.0]]))
+    tensor([[25.],
+            [30.]])
+    """
+
+    def __init__(self, spaces: Spaces) -> None:
+        self._layout = layout = spaces.actions
+        if isinstance(layout, Choices):
+            self._actions_A = torch.from_numpy(layout.actions_A.astype(np.int64))
+        elif isinstance(layout, Bounds):
+            dtype = torch.float64 if layout.low_X.dtype == np.float64 else torch.float32
+            arrays = layout.offset_X, layout.scale_X, layout.low_X, layout.high_X
+            self._bounds_4X = torch.tensor(np.array(arrays), dtype=dtype)
+            self._is_whole = np.issubdtype(layout.low_X.dtype, np.integer)
+
+    def __call__(self, chosen_B: Tensor) -> Tensor:
+        """Convert choice indices or continuous outputs to the environment's actions."""
+        if self._layout is None:  # array-native environments take these as they are
+            return chosen_B
+        if isinstance(self._layout, Choices):
+            return self._actions_A.to(chosen_B.device)[chosen_B.long().flatten()]
+        offset_X, scale_X, low_X, high_X = move_tensor(self._bounds_4X, chosen_B.device).unbind()
+        scaled_BX = offset_X + scale_X * chosen_B.reshape(-1, len(offset_X))
+        actions_BX = torch.minimum(torch.maximum(scaled_BX, low_X), high_X)
+        actions_BX = actions_BX.round() if self._is_whole else actions_BX
+        return actions_BX.reshape(-1, *self._layout.shape)
+
+
+class SinglePolicy:
+    """Computes the outputs and actions of a single-agent policy network."""
+
+    def __init__(self, task: ReinforcementTask) -> None:
+        self._spaces = spaces = task.spaces
+        self._decode = ActionDecoder(spaces)
+        # Only an algorithm with a `policy` of its own knows what its outputs mean.
+        self._own_task = None if type(task).policy in PLAIN_POLICIES else task
+        self._sizes = (
+            spaces.actions.sizes if isinstance(spaces.actions, Choices) else (spaces.num_actions,)
+        )
+        self.mask_shape: tuple[int, ...] = (sum(self._sizes),)
+        self.outputs_are_actions = not spaces.is_discrete and self._own_task is None
+        self.scales_outputs = self.outputs_are_actions
+
+    def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
+        if self._spaces.observation_dtype is not np.uint8:
+            observations = _as_floats(observations, module)
+        masks_BA = self._allowed(observations, mask) if self._spaces.is_discrete else None
+        if self._own_task is not None:
+            with original_forward(module):
+                chosen_B = call_policy(self._own_task.policy(module), observations, masks_BA)
+                return {**_own_outputs(module, observations), ACTION: self._decode(chosen_B)}
+        outputs_BA = type(module).forward(module, observations)
+        if self._spaces.is_discrete:
+            return {OUTPUT: outputs_BA, ACTION: self._decode(best_allowed(outputs_BA, masks_BA))}
+        actions_B = self._decode(outputs_BA)
+        return {OUTPUT: actions_B, ACTION: actions_B}
+
+    def checked(self, observations: Tensor) -> Tensor:
+        """Check a batch of the environment's own observations, and give pixels their dtype."""
+        shape = self._spaces.observation_shape
+        if shape == (1,) and observations.dim() == 1:  # a Box of scalars
+            return observations[:, None]
+        if observations.dim() <= len(shape):
+            raise JobError(
+                f"The observations have the shape {tuple(observations.shape)}, but the policy "
+                f"reads a batch of observations of the shape {shape}. Add a batch dimension, and "
+                "flatten spaces other than `Box` with `gymnasium.spaces.flatten`."
+            )
+        if self._spaces.observation_dtype is not np.uint8:
+            return observations
+        # The network would take floats to be scaled already.
+        pixels = observations.to(torch.uint8)
+        if (pixels != observations).any():
+            raise JobError(
+                "This policy scales its observations itself. Pass them as the environment returns "
+                "them, as whole numbers from 0 to 255."
+            )
+        return pixels
+
+    def _allowed(self, observations: Tensor, mask: Any) -> Tensor | None:
+        """Return the choices that a mask allows, in the same way as `Choices.allowed`."""
+        if mask is None and (columns := self._spaces.mask_columns) is not None:
+            mask = (observations[:, -1] if observations.dim() > 2 else observations)[:, columns]
+        if mask is None:
+            return None
+        masks_BM = _checked_mask(mask, observations, self.mask_shape)
+        allowed_BA = torch.ones_like(masks_BM[:, :1])
+        for part in torch.split(masks_BM, list(self._sizes), dim=1):
+            allowed = part | ~part.any(1, keepdim=True)
+            allowed_BA = (allowed_BA[:, :, None] & allowed[:, None]).flatten(1)
+        return allowed_BA
+
+
+class GamePolicy:
+    """Computes the outputs and actions of all players, zero-padded to the widest one."""
+
+    def __init__(self, task: IPPO) -> None:
+        self._players = players = list(task.players.values())
+        self._decoders = [ActionDecoder(spaces) for spaces in players]
+        self.mask_shape: tuple[int, ...] = (len(players), max(p.num_actions for p in players))
+        self.outputs_are_actions = not any(spaces.is_discrete for spaces in players)
+        self.scales_outputs = not all(spaces.is_discrete for spaces in players)
+
+    def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
+        """Return all actions, and outputs that hold indices for discrete players."""
+        policies, observations = cast("GamePolicies", module), _as_floats(observations, module)
+        chosen_BPX = policies.choose(self._tables(policies, observations, mask), TeamPolicy.prefer)
+        outputs, actions = [], []
+        for row, spaces in enumerate(self._players):
+            chosen_BX = chosen_BPX[:, row, : spaces.action_size or 1]
+            action_B = self._decoders[row](chosen_BX)
+            actions.append(action_B.reshape(-1, math.prod(action_B.shape[1:])))
+            outputs.append(chosen_BX if spaces.is_discrete else actions[-1])
+        are_discrete = all(spaces.is_discrete for spaces in self._players)
+        return {
+            OUTPUT: _stacked(outputs, chosen_BPX.dtype),
+            ACTION: _stacked(actions, torch.int64 if are_discrete else chosen_BPX.dtype),
+        }
+
+    def _tables(self, policies: GamePolicies, observations: Tensor, mask: Any) -> Tensor:
+        width = policies.joint.observation_shape[1]
+        after = width - games.FIRST_SEEN - observations.shape[2]
+        tables_BPW = F.pad(observations, (games.FIRST_SEEN, after))
+        if mask is None:
+            return tables_BPW
+        forbidden_BPA = (~_checked_mask(mask, observations, self.mask_shape)).to(tables_BPW.dtype)
+        rows = []
+        for row, spaces in enumerate(self._players):
+            columns = games.forbidden_columns(spaces)
+            forbidden_BA = forbidden_BPA[:, row, : spaces.num_actions]
+            rows.append(F.pad(forbidden_BA, (columns.start, width - columns.stop)))
+        return tables_BPW + torch.stack(rows, dim=1)
+
+
+Policy = SinglePolicy | GamePolicy
+
+
+def add_actions(module: nn.Module, task: ReinforcementTask) -> None:
+    """Scale a module's continuous outputs, and give it the method `action`."""
+    policy = _policy_of(task)
+    if policy.scales_outputs:
+        patch(module, "forward", _output, policy)
+    if not hasattr(module, ACTION):
+        patch(module, ACTION, _action, policy)
+
+
+def remove_actions(module: nn.Module) -> None:
+    """Undo `add_actions` and `serve_actions`."""
+    for name in ("forward", ACTION):
+        unpatch(module, name)
+
+
+def serve_actions(module: nn.Module, task: ReinforcementTask, signature: Signature) -> Signature:
+    """Make a module return actions for prediction and export, and return its signature."""
+    policy = _policy_of(task)
+    patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
+    if not _needs_mask_input(task):
+        return signature
+    mask = InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape)
+    return signature.model_copy(update={"inputs": (*signature.inputs, mask)})
+
+
+def check_traceable(module: nn.Module, signature: Signature) -> None:
+    """Refuse a policy that reads episodes of any length: unrolling a long one takes minutes."""
+    if isinstance(module, RecurrentActorCritic) and -1 in (shape := signature.inputs[0].shape):
+        example = ",".join(str(8 if size == -1 else size) for size in shape)
+        raise JobError(
+            "A traced recurrent policy reads episodes of one length only. Choose that length, as "
+            f"in --use shape=[{example}], or export the weights with --to safetensors."
+        )
+
+
+def _policy_of(task: ReinforcementTask) -> Policy:
+    return GamePolicy(task) if isinstance(task, IPPO) else SinglePolicy(task)
+
+
+def _needs_mask_input(task: ReinforcementTask) -> bool:
+    """Check whether the environment has action masks outside its observations."""
+    source = task.environment_source
+    if is_array_native(source):
+        return False
+    if not isinstance(task, IPPO):
+        spaces = task.spaces
+        return spaces.is_discrete and spaces.mask_columns is None and sample_steps(source).has_masks
+    largest_PW = sample_steps(Game(source), task.players).largest
+    rows = zip(largest_PW, task.players.values(), strict=True)
+    return any(largest_W[games.forbidden_columns(spaces)].any() for largest_W, spaces in rows)
+
+
+def _output(
+    module: nn.Module, policy: Policy, input: Tensor | None = None, **named: Tensor
+) -> Tensor:
+    # Each network has its own name for this argument.
+    (observations,) = named.values() if input is None else (input,)
+    return policy(module, observations, None)[OUTPUT]
+
+
+def _served(
+    module: nn.Module, policy: Policy, input: Tensor, action_mask: Tensor | None = None
+) -> dict[str, Tensor]:
+    return policy(module, input, action_mask)
+
+
+@torch.no_grad()
+def _action(
+    module: nn.Module, policy: Policy, observations: Any, action_mask: Any = None
+) -> Tensor:
+    observations_B = torch.as_tensor(observations, device=device_of(module))
+    if isinstance(policy, SinglePolicy):
+        observations_B = policy.checked(observations_B)
+    return policy(module, observations_B, action_mask)[ACTION]
+
+
+def _as_floats(observations: Tensor, module: nn.Module) -> Tensor:
+    """Convert observations to the dtype of the weights, as training does with float64 and ints."""
+    dtypes = (each.dtype for each in module.parameters() if each.is_floating_point())
+    dtype = next(dtypes, torch.float32)
+    return observations if observations.dtype == dtype else observations.to(dtype)
+
+
+def _own_outputs(module: nn.Module, observations: Tensor) -> dict[str, Tensor]:
+    try:
+        return name_outputs(module(observations))
+    except (NotImplementedError, JobError):  # it has no `forward`, or returns a distribution
+        return {}
+
+
+def _checked_mask(mask: Any, observations: Tensor, shape: tuple[int, ...]) -> Tensor:
+    given = torch.as_tensor(mask, device=observations.device)
+    if given.shape[1:] != shape:
+        raise JobError(
+            f"`{MASK}` has the shape {tuple(given.shape)}. Pass one mask of the shape {shape} for "
+            "each observation."
+        )
+    return given != 0
+
+
+def _stacked(rows: list[Tensor], dtype: torch.dtype) -> Tensor:
+    width = max(each.shape[1] for each in rows)
+    return torch.stack([F.pad(each.to(dtype), (0, width - each.shape[1])) for each in rows], dim=1)

@@ -1,0 +1,1 @@
+"""Turns the outputs of trained models into predictions and scores."""

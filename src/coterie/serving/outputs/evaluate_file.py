@@ -1,0 +1,223 @@
+"""Evaluates a trained model on a labelled table, a folder of images or a file of conversations.
+
+Legend of shape suffixes: S samples, K outputs of a sample.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from coterie.config.installed import require_package
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
+from coterie.config.task_specs import TEST_LOSS
+from coterie.data.arrays import as_objects
+from coterie.data.csv_table import CsvTable
+from coterie.data.datasets import class_number
+from coterie.data.image_folder import class_numbers, list_labelled
+from coterie.data.sample_files import reading, warn
+from coterie.data.table_encoding import is_blank, lacks_label
+from coterie.errors import JobError
+from coterie.llm.chat_examples import tokenize_file
+from coterie.llm.loss import mean_loss
+from coterie.llm.packing import count_labels
+from coterie.machine.torch_modules import device_of
+from coterie.runs.log.event_text import join_some
+from coterie.serving.inputs.extra_column import read_with_column
+from coterie.serving.loading.load import TrainedModel
+from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
+from coterie.serving.loading.open import describe_model
+from coterie.serving.models.huggingface import max_tokens
+from coterie.serving.models.model import Arrays
+from coterie.serving.models.torch_model import TorchModel, as_array, call_module
+from coterie.serving.outputs.predictions import predict_files
+from coterie.serving.outputs.scores import Scores, classification_scores, regression_scores
+from coterie.tasks.building.table_task import read_dataset
+from coterie.tasks.datasets.samples import SCORE_BATCH_SIZE
+
+DEFAULT_LABEL = "label"
+DEFAULT_MAX_TOKENS = 1024  # for a model that states no limit
+REGRESSION_LOSSES = (
+    *("mse_loss", "l1_loss", "smooth_l1_loss", "huber_loss"),
+    *("MSELoss", "L1Loss", "SmoothL1Loss", "HuberLoss"),
+)
+BINARY_LOSSES = ("binary_cross_entropy_with_logits", "BCEWithLogitsLoss")
+
+
+def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[str, Any]) -> Scores:
+    """Score a model on labelled data. `label` names a table's column, or is "" for the default.
+
+    Raises:
+        JobError: If the data does not fit the model, or its outputs are neither classes nor one
+            number.
+    """
+    with reading(path):
+        path.stat()
+    _warn_if_trained_on(trained, path)
+    if is_language_model(trained.module):
+        if label or use.keys() - {"tokenizer"}:
+            raise JobError(
+                "A language model is evaluated on the conversations or texts of a file. Remove "
+                "--label, and any --use key other than `tokenizer`."
+            )
+        return _evaluate_conversations(trained, path, use.get("tokenizer"))
+    require_package("sklearn", "evaluation on a file", "tables")
+    model = describe_model(trained, use)
+    if not isinstance(model, TorchModel) or len(model.outputs) != 1:
+        raise _not_comparable(model.name)
+    if isinstance(spec := trained.source.spec, TableSpec):
+        return _evaluate_table(model, spec.model_copy(update={"label": label or spec.label}), path)
+    loss = _loss_name(trained)
+    classes = _classes_of(model, loss)
+    if path.is_dir():
+        if label:
+            raise JobError("The labels of images are the names of their folders. Remove --label.")
+        outputs_SK, labels_S = _predict_images(model, path, classes)
+    else:
+        federation = getattr(trained.source.job, "federation", None)
+        label = label or (federation.label if federation else DEFAULT_LABEL)
+        outputs_SK, labels_S = _predict_rows(model, path, label, classes)
+    if is_binary := classes and outputs_SK.shape[1] == 1:  # the logit of the second class
+        outputs_SK = np.hstack([np.zeros_like(outputs_SK), outputs_SK])
+    return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
+
+
+def _warn_if_trained_on(trained: TrainedModel, path: Path) -> None:
+    train = getattr(trained.source.spec, "train", None)
+    if isinstance(train, str) and Path(trained.source.root, train).resolve() == path.resolve():
+        warn(path, ["The model was trained on this data, so it will score worse on new data."])
+
+
+def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None) -> Scores:
+    """Compute the loss on the tokens that training would learn from."""
+    tokenizer, spec = find_tokenizer(trained, name), trained.source.spec
+    limits = [max_tokens(trained.module, tokenizer)]
+    limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
+    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)))
+    warn(path, notes)
+    loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
+    if not math.isfinite(loss):
+        raise JobError(f"The model's loss on {path} is {loss}. Choose other weights with --step.")
+    metrics = {TEST_LOSS: loss, "perplexity": math.exp(min(loss, 700))}
+    return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
+
+
+def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path) -> Scores:
+    """Score the run of a table task, on rows that are read as its own test data is."""
+    if spec.label in spec.column_names:
+        raise JobError(f"{spec.label} is an input of the model. Name another column with --label.")
+    rows = read_dataset(path, spec, is_training=False, remedy="Correct it, or remove its row.")
+    (inputs, labels_S), device = rows.tensors, device_of(model.module)
+    with torch.inference_mode():
+        batches = torch.split(inputs, SCORE_BATCH_SIZE)
+        parts = [call_module(model.module, batch, device) for batch in batches]
+    classes = _classes_of(model, loss="") if spec.classes else ()
+    return _score(as_array(torch.cat(parts)), labels_S.flatten().numpy(), classes, True)
+
+
+def _loss_name(trained: TrainedModel) -> str:
+    """Return the name of the torch loss that the model was trained with, or "" if unknown."""
+    if getattr(getattr(trained.module, "config", None), "problem_type", None) == "regression":
+        return REGRESSION_LOSSES[0]
+    module, _, name = getattr(getattr(trained.source.spec, "loss", None), "call", "").partition(":")
+    return name if module.startswith("torch.nn") else ""
+
+
+def _classes_of(model: TorchModel, loss: str) -> Sequence[str]:
+    """Return the names of a classifier's classes, or none for a regression model.
+
+    One output may be a number, a logit or a probability, so only the loss tells how to score it.
+    """
+    [output] = model.outputs
+    num_outputs = math.prod(output.shape[1:]) if len(output.shape) <= 2 else 0
+    if num_outputs == 1 and loss in REGRESSION_LOSSES:
+        return ()
+    num_classes = 2 if num_outputs == 1 and loss in BINARY_LOSSES else num_outputs
+    if num_classes > 1 and len(model.class_names) == num_classes:
+        return model.class_names
+    if num_classes > 1 and (model.logits or num_outputs == 1):
+        return [str(number) for number in range(num_classes)]
+    raise _not_comparable(model.name)
+
+
+def _not_comparable(name: str) -> JobError:
+    return JobError(
+        f"It is not known how the outputs of {name} compare with a label. If it has one output "
+        "for each class, name them with --use 'classes=[NAME, ...]'. Otherwise, write its outputs "
+        "with `coterie predict`, and score them yourself."
+    )
+
+
+def _predict_images(
+    model: TorchModel, folder: Path, classes: Sequence[str]
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    if model.inputs[0].content != "image" or not classes:
+        raise JobError(
+            f"{folder} is a folder, but {model.name} does not classify images. Name a labelled "
+            "table instead."
+        )
+    images, notes = list_labelled(folder)
+    warn(folder, notes)
+    labels_S = np.array(class_numbers(images, classes, folder))
+    inputs = {model.inputs[0].name: as_objects(image.path for image in images)}
+    return _outputs(model, inputs, [str(image.path) for image in images], folder), labels_S
+
+
+def _predict_rows(
+    model: TorchModel, path: Path, label: str, classes: Sequence[str]
+) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return the outputs and the labels of the rows that have a label."""
+    if model.inputs[0].content == "image":
+        raise JobError(
+            f"{model.name} reads images, and {path} is not a folder. Name a folder with a "
+            "subfolder of images for each class."
+        )
+    inputs, _, cells = read_with_column([path], model, label)
+    is_missing = lacks_label if classes else is_blank
+    labelled = {n: c for n, c in enumerate(cells, start=1) if c in classes or not is_missing(c)}
+    if skipped := [str(n) for n in range(1, len(cells) + 1) if n not in labelled]:
+        warn(path, [f"Skipped because {label} is missing: sample {join_some(skipped, ', ')}."])
+    with reading(path):
+        labels_S = _parse_labels(labelled, label, classes)
+    return _outputs(model, inputs, (), path)[[n - 1 for n in labelled]], labels_S
+
+
+def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) -> NDArray[Any]:
+    """Convert cells, given by the numbers of their samples, to class indices or to numbers."""
+    if not cells:
+        raise JobError(f"The column {label} has no values. Name the labels' column with --label.")
+    if not classes:
+        rows = tuple((cell,) for cell in cells.values())
+        return CsvTable((label,), rows, tuple(cells), row_word="sample").numbers()[:, 0]
+    indices: dict[str, int] = {}
+    for number, cell in cells.items():
+        if cell not in indices:
+            indices[cell] = class_number(cell, classes, f"sample {number}")
+    return np.array([indices[cell] for cell in cells.values()])
+
+
+def _outputs(model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path) -> NDArray[Any]:
+    predictions = predict_files(model, inputs, files, path)
+    return np.array([each[model.outputs[0].name] for each in predictions]).reshape(
+        len(predictions), -1
+    )
+
+
+def _score(
+    outputs_SK: NDArray[Any], labels_S: NDArray[Any], classes: Sequence[str], are_logits: bool
+) -> Scores:
+    if num_invalid := int((~np.isfinite(outputs_SK.max(axis=1))).sum()):
+        raise JobError(
+            f"The model's outputs are not finite for {num_invalid} of {len(outputs_SK)} samples. "
+            "Check those inputs with `coterie predict`, or choose other weights with --step."
+        )
+    if classes:
+        return classification_scores(outputs_SK, labels_S, classes, are_logits)
+    return regression_scores(outputs_SK[:, 0], labels_S)

@@ -1,0 +1,1 @@
+"""The agent's side of generating text with a split language model."""

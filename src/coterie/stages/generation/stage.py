@@ -1,0 +1,184 @@
+"""The service of an agent that holds a shard of a language model and its KV caches."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import itertools
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from coterie.config.installed import require_package
+from coterie.config.language_model import LanguageModelSpec, LoraSpec
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.errors import CheckpointError, JobError
+from coterie.llm.generation.base_engine import model_context_tokens
+from coterie.llm.generation.request import GenerationError
+from coterie.llm.generation.scheduler import Batch
+from coterie.machine.memory_limit import release_freed_memory, releasing_above
+from coterie.machine.torch_device import device_free_bytes, empty_cache, has_bfloat16, used_bytes
+from coterie.model_split import Shard
+from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
+from coterie.stages.generation.shard_runner import ShardRunner, choose_shard_runner
+from coterie.stages.generation.wire import Json, read_batch, sample_as_written
+from coterie.stages.wire import Message
+from coterie.stages.worker import StageContext, command
+
+ADAPTER_TENSORS = 14  # in one message, which is one block of Llama
+FEW_TOKENS = 16  # Their activations are too small to fragment the heap.
+RELEASE_FRACTION = 0.95  # of the memory limit
+LOGIT_ROWS = 16  # at a time, because a row can take a megabyte
+
+
+class GenerationStage:
+    """Is prepared with `load`, `set_adapter` and `start`, and then computes batches in order."""
+
+    shard: CausalShard
+    runner: ShardRunner
+
+    def __init__(self, context: StageContext) -> None:
+        self._context = context
+        self._task = context.offer.get("run", {}).get("task") or {}
+        require_package("transformers", "a language model")
+        # The agent's idle memory is measured next, and must include these imports.
+        for name in ("auto.modeling_auto", "llama.modeling_llama"):
+            importlib.import_module(f"transformers.models.{name}")
+        if self._task.get("lora"):
+            require_package("peft", "LoRA")
+            importlib.import_module("peft")
+        self._unset: set[str] = set()  # the adapter's tensors that have not arrived yet
+        self._next_number = self._last_position = 0
+
+    @command
+    def unload(self, request: Message) -> None:
+        """Free the shard and its caches."""
+        vars(self).pop("runner", None)
+        if vars(self).pop("shard", None) is not None:
+            gc.collect()
+            release_freed_memory()
+            empty_cache()
+
+    @command
+    def load(self, request: Message) -> Message:
+        """Build a shard, and return the names of the adapter's tensors that it needs, in groups."""
+        self.unload(request)
+        values, device = request.values, self._context.device
+        source = ModelSource.from_json(values["source"])
+        self._check_code(source)
+        options = ShardOptions(
+            bits=values["bits"],
+            lora=values["lora"] and LoraSpec.model_validate(values["lora"]),
+            device=device,
+            dtype=_compute_dtype(source, values["bits"], device),
+        )
+        self._weights = open_weights(source)
+        self.shard = build_shard(source, Shard(**values["shard"]), self._weights, options)
+        self._last_position = model_context_tokens(self.shard.model.config.get_text_config()) - 1
+        names = list(self.shard.trained_parameters())
+        self._unset = set(names)
+        starts = range(0, len(names), ADAPTER_TENSORS)
+        return Message({"adapter_names": [names[n : n + ADAPTER_TENSORS] for n in starts]})
+
+    @command
+    def set_adapter(self, request: Message) -> None:
+        """Set some of the adapter's tensors."""
+        parameters = self.shard.trained_parameters()
+        for name, values in request.tensors.items():
+            if parameters[name].shape == values.shape:
+                parameters[name].detach().copy_(values)
+                self._unset.discard(name)
+
+    @command
+    def start(self, request: Message) -> Message:
+        """Optimize the shard, and report whether it can read prompts in chunks."""
+        if self._unset:
+            raise CheckpointError(
+                f"The run has no weights that fit {min(self._unset)}. Restore `task.model` and "
+                "`task.lora` in its job.yaml to the values with which it was trained."
+            )
+        self.runner = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
+        release_freed_memory()
+        return Message({"splits_prompts": self.runner.splits_prompts})
+
+    @command
+    @torch.inference_mode()
+    def embed(self, request: Message) -> Message:
+        """Return the first block's input for pairs of a start position and tokens."""
+        return Message(tensors={"hidden": self._embed(request.values["chunks"])})
+
+    @command
+    @torch.inference_mode()
+    def forward(self, request: Message) -> Message:
+        """Run the blocks on a batch. The last stage also samples tokens and embeds them."""
+        values, batch = request.values, read_batch(request.values)
+        if values["number"] == 0:
+            self.runner.clear()
+        elif values["number"] != self._next_number:
+            raise GenerationError("An earlier batch has failed. Send the request again.")
+        if values.get("num_threads") not in (None, torch.get_num_threads()):
+            torch.set_num_threads(values["num_threads"])
+        self._next_number = 0
+        with self._limiting_memory(request.tensors["hidden"].shape[1]):
+            hidden_1TH = self.runner.run(batch, request.tensors["hidden"])
+        self._next_number = values["number"] + 1
+        if not self.shard.shard.has_ends:
+            return Message(tensors={"hidden": hidden_1TH})
+        return self._sample(batch, hidden_1TH, values["samplings"])
+
+    def _limiting_memory(self, num_tokens: int) -> AbstractContextManager[None]:
+        if (limit_bytes := self._context.memory_bytes) and num_tokens > FEW_TOKENS:
+            return releasing_above(int(RELEASE_FRACTION * limit_bytes))
+        return nullcontext()
+
+    def _check_code(self, source: ModelSource) -> None:
+        """Refuse a model's own code, unless the job that this agent has accepted allows it."""
+        if not source.trust_remote_code:
+            return
+        if self._task.get("trust_remote_code"):
+            spec = LanguageModelSpec.model_validate(self._task)
+            if locate(spec, self._context.root) == (source.name, source.commit):
+                return
+        raise JobError(
+            f"This agent may not run the code of {source.name}. Serve a run whose job names that "
+            "model and sets `trust_remote_code`."
+        )
+
+    def _sample(self, batch: Batch, hidden_1TH: Tensor, samplings: Sequence[Json]) -> Message:
+        if not samplings:
+            return Message({"sampled": []})
+        ends = itertools.accumulate(len(chunk.tokens) for chunk in batch.chunks)
+        last = [end - 1 for c, end in zip(batch.chunks, ends, strict=True) if c.needs_logits]
+        parts = torch.split(hidden_1TH[:, last], LOGIT_ROWS, 1)
+        rows = (row for part in parts for row in self.shard.logits(part)[0].float().cpu().numpy())
+        sampled = list(map(sample_as_written, rows, samplings))
+        chunks = [
+            (
+                min(how["position"], self._last_position),
+                [0 if isinstance(each, str) else each.token],
+            )
+            for how, each in zip(samplings, sampled, strict=True)
+        ]
+        return Message({"sampled": sampled}, {"hidden": self._embed(chunks)})
+
+    def _embed(self, chunks: Sequence[Any]) -> Tensor:
+        tokens = [torch.tensor(each) for _, each in chunks]
+        positions = [torch.arange(start, start + len(each)) for start, each in chunks]
+        if self.runner.splits_prompts:
+            return self.shard.embed(torch.cat(tokens), torch.cat(positions))
+        return torch.cat(list(map(self.shard.embed, tokens, positions)), 1)
+
+    def _spare_bytes(self) -> int:
+        device, limit_bytes = self._context.device, self._context.memory_bytes
+        free_bytes = device_free_bytes(device)
+        return min(free_bytes, limit_bytes - used_bytes(device)) if limit_bytes else free_bytes
+
+
+def _compute_dtype(source: ModelSource, bits: int, device: str) -> torch.dtype:
+    """Compute in bfloat16 on a GPU if the model was made for it. Most CPUs are slow in 16 bits."""
+    is_narrow = bits <= 16 and source.config.get("dtype") == "bfloat16"
+    return torch.bfloat16 if is_narrow and has_bfloat16(device) else torch.float32

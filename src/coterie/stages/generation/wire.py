@@ -1,0 +1,58 @@
+"""Converts batches and sampling instructions to the JSON values that stages receive."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from coterie.llm.generation.request import GenerationError, Request, Sampling
+from coterie.llm.generation.sampling import Logits, Sampled, has_penalties, sample_output
+from coterie.llm.generation.scheduler import Allocate, Batch, Chunk, Release
+
+Json = dict[str, Any]
+
+
+def write_batch(batch: Batch) -> Json:
+    """Describe a batch without its tokens, which blocks do not need."""
+    chunks = [[each.id, each.start, len(each.tokens), each.needs_logits] for each in batch.chunks]
+    return {"changes": [list(change) for change in batch.changes], "chunks": chunks}
+
+
+def read_batch(values: Mapping[str, Any]) -> Batch:
+    """Restore a batch, with zeros for its tokens.
+
+    >>> read_batch(write_batch(Batch((Release(3),), (Chunk(4, 9, (7,), True),))))
+    Batch(changes=(Release(id=3),), chunks=(Chunk(id=4, start=9, tokens=(0,), needs_logits=True),))
+    """
+    changes = (Release(*each) if len(each) == 1 else Allocate(*each) for each in values["changes"])
+    chunks = (Chunk(key, start, (0,) * size, last) for key, start, size, last in values["chunks"])
+    return Batch(tuple(changes), tuple(chunks))
+
+
+def write_sampling(request: Request, tokens: list[int]) -> Json:
+    """Describe how the token after `tokens` is chosen."""
+    return {
+        "sampling": {**vars(request.sampling), "seed": request.sampling.seed % 2**64},
+        "tokens": list(tokens) if has_penalties(request.sampling) else [],
+        "position": len(tokens),
+        "num_prompt": len(request.prompt),
+        "num_top": request.logprobs,
+    }
+
+
+def sample_as_written(logits_V: Logits, values: Mapping[str, Any]) -> Sampled | str:
+    """Choose a token as `write_sampling` has described, or return why that is impossible."""
+    tokens = values["tokens"] or [0] * values["position"]
+    sampling = Sampling(**values["sampling"])
+    try:
+        return sample_output(logits_V, sampling, tokens, values["num_prompt"], values["num_top"])
+    except GenerationError as error:
+        return str(error)
+
+
+def read_sampled(value: Any) -> Sampled | GenerationError:
+    """Restore a result of `sample_as_written`."""
+    if isinstance(value, str):
+        return GenerationError(value)
+    token, logprob, top = value
+    return Sampled(token, logprob, tuple(map(tuple, top)))

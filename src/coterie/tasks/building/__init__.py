@@ -1,0 +1,1 @@
+"""Builds tasks from jobs, and resolves their references to code."""

@@ -1,0 +1,136 @@
+"""Checks which local callables a job from someone else refers to.
+
+Without this check, whoever runs the coordinator could make an agent call any installed function.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Collection
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+from coterie.config.data_paths import paths_outside_root
+from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.user_code import called_names
+from coterie.errors import JobError
+from coterie.former_modules import stored_path
+from coterie.tasks.building.references import import_module
+
+TORCH_MODULES = ("torch.nn", "torch.optim")
+# The modules that the manual names for job files. `coterie` re-exports their classes.
+COTERIE_MODULES = (
+    *("coterie.tasks.unsupervised.clusters", "coterie.tasks.digits", "coterie.tasks.lightning"),
+    *("coterie.tasks.optimizers", "coterie.tasks.outputs", "coterie.tasks.reinforcement"),
+    *("coterie.tasks.environments.native", "coterie.tasks.multi_agent"),
+    *(
+        "coterie.tasks.tabular",
+        "coterie.tasks.unsupervised.views",
+        "coterie.tasks.multi_task.weighing",
+    ),
+)
+EVERY_MODULE = "*"
+REMOTE_CODE_MODULE = "transformers_modules"  # under which transformers imports a model's own code
+
+
+def check_calls(
+    job: Job, shared_files: Collection[str], allowed: Collection[str], receives_data: bool = False
+) -> None:
+    """Raise JobError if a job refers to a callable outside the shared files and allowed modules.
+
+    `shared_files` are paths below the job's root that both sides have. `allowed` lists modules, and
+    includes their submodules. Data outside the root is refused too, unless the agent
+    `receives_data` instead of reading it.
+
+    >>> from coterie.config.task_specs import TaskSpec
+    >>> task = TaskSpec(model="torch.nn:Linear", train="shutil:which", test="shutil:which")
+    >>> job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=1, until={"epochs": 1})
+    >>> check_calls(job, (), ("shutil",))
+    >>> check_calls(job, (), ())
+    Traceback (most recent call last):
+    coterie.errors.JobError: The job calls shutil:which, ... join with --allow shutil
+    """
+    if EVERY_MODULE in allowed:
+        return
+    if job.script is not None and job.script.path not in shared_files:
+        raise JobError(
+            f"The job runs the script {job.script.path!r:.80}, which is not among the files that "
+            "both sides share. Do not join this run."
+        )
+    if isinstance(job.task, LanguageModelSpec):
+        _check_language_model(job.task, allowed)
+    if not receives_data:
+        _check_data_paths(job)
+    known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
+    refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
+    if refused:
+        options = " ".join(f"--allow {module}" for module in dict.fromkeys(refused.values()))
+        raise JobError(
+            f"The job calls {', '.join(refused)}, which is not in the files that both sides share. "
+            f"If you trust it, join with {options}"
+        )
+
+
+def _check_language_model(spec: LanguageModelSpec, allowed: Collection[str]) -> None:
+    """Refuse a model's own code, unless the machine's owner allows it."""
+    if spec.trust_remote_code and REMOTE_CODE_MODULE not in allowed:
+        raise JobError(
+            f"The job runs Python code that comes with the model {spec.model!r:.80}. If you trust "
+            f"it, join with --allow {REMOTE_CODE_MODULE}"
+        )
+
+
+def _check_data_paths(job: Job) -> None:
+    if paths := paths_outside_root(job):
+        raise JobError(
+            f"The job reads {paths[0]!r:.80}, which is outside {job.root}. Keep the data in the "
+            "job's folder, or join with a --root that contains it. If you trust the run, you can "
+            "also join with --allow '*'"
+        )
+
+
+class _KnownModules:
+    """The modules that a job may name."""
+
+    def __init__(self, shared_files: Collection[str], prefixes: Collection[str]) -> None:
+        self._shared_files, self._prefixes = frozenset(shared_files), [*map(stored_path, prefixes)]
+
+    def refused_in(self, call: str, job: Job) -> str:
+        """Return the module that forbids a call to module:function, or "" if it is allowed."""
+        module, _, path = call.partition(":")
+        if module != "coterie" and not self._includes(module):
+            return module  # it is not even imported
+        found: Any = import_module(module, job.root)
+        for name in path.split("."):
+            found = getattr(found, name, None)  # building the task will report what is missing
+            home = _home_of(found)
+            if home and not self._includes(home):
+                return home
+        return ""
+
+    def _includes(self, module: str) -> bool:
+        path = module.replace(".", "/")
+        is_shared = not self._shared_files.isdisjoint((f"{path}.py", f"{path}/__init__.py"))
+        names = {module, stored_path(module)}
+        return is_shared or any(f"{n}.".startswith(f"{p}.") for n in names for p in self._prefixes)
+
+
+def _home_of(found: Any) -> str:
+    """Return the name of a module, or of the module that defines a function or class.
+
+    The result is "" for other objects, which belong to the module that holds them.
+
+    >>> import os
+    >>> _home_of(os.path.join), _home_of({}.get), _home_of("text")
+    ('posixpath', 'builtins', '')
+    """
+    if isinstance(found, functools.partial):
+        return _home_of(found.func)
+    if isinstance(found, ModuleType):
+        return found.__name__
+    if isinstance(found, BuiltinFunctionType):  # such as many functions of torch.nn.functional
+        home = found.__module__ or "builtins"
+        return "torch.nn" if home == "torch" or home.startswith("torch._C") else home
+    is_definition = isinstance(found, FunctionType | MethodType | type)
+    return str(found.__module__) if is_definition else ""

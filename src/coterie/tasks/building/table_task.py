@@ -1,0 +1,147 @@
+"""Builds the supervised task that the `task` section of a table describes."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import importlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+from coterie.config.installed import require_package
+from coterie.config.table_spec import TableSpec
+from coterie.data.csv_table import CsvTable
+from coterie.data.records import read_records
+from coterie.data.sample_files import reading, warn
+from coterie.data.table_encoding import (
+    choose_held_out,
+    encode_labelled,
+    known_values,
+    unknown_categories,
+)
+from coterie.errors import JobError
+from coterie.tasks.building.references import instantiate
+from coterie.tasks.datasets.samples import built
+from coterie.tasks.sharing.loading import LoadedData, load_data
+from coterie.tasks.supervised import Supervised
+from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
+
+METRICS = {metric.__name__: metric for metric in (accuracy, balanced_accuracy, r2, negative_rmse)}
+REMEDY = "Correct the file, or add the value to the job file."
+
+
+class Rescaled(nn.Module):
+    """Converts a network's standardised output to the unit of the label."""
+
+    def __init__(self, network: nn.Module, mean: float, std: float) -> None:
+        super().__init__()
+        self.network, self.mean, self.std = network, mean, std
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        outputs: Tensor = self.network(inputs)
+        return outputs.reshape(-1, 1) * self.std + self.mean
+
+
+class EncodedTableTask(Supervised):
+    """Supervised learning on the encoded rows of a table."""
+
+    @functools.cached_property
+    def examples_digest(self) -> str:
+        """A digest of the training rows, by which agents detect that their files differ."""
+        return _digest(self.train)
+
+
+def _digest(dataset: object) -> str:
+    total = hashlib.sha256()
+    for tensor in getattr(dataset, "tensors", ()):
+        total.update(tensor.contiguous().numpy())
+    return total.hexdigest()
+
+
+def build_model(spec: TableSpec, root: str) -> nn.Module:
+    """Create the model of a table task."""
+    sizes = sum(column.num_features for column in spec.columns), len(spec.classes or [0])
+    network = built("model", functools.partial(instantiate, spec.model, root, *sizes))
+    return network if spec.classes else Rescaled(network, spec.label_mean, spec.label_std)
+
+
+def _standardised_mse(predictions: Tensor, targets: Tensor, std: float) -> Tensor:
+    return F.mse_loss(predictions / std, targets / std)
+
+
+def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> Supervised:
+    """Build the task on datasets that are already encoded."""
+    require_package("sklearn", "a table task", "tables")
+    # Importing it in the first evaluation would stall every agent, and distort the measured speed.
+    importlib.import_module("sklearn.metrics")
+    mse = functools.partial(_standardised_mse, std=spec.label_std)
+    return EncodedTableTask(
+        name,
+        functools.partial(build_model, spec, root),
+        train,
+        test,
+        F.cross_entropy if spec.classes else mse,
+        metrics={metric: METRICS[metric] for metric in spec.scores},
+    )
+
+
+def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
+    """Build the task on the job's own files."""
+
+    def read() -> LoadedData:
+        datasets = read_datasets(spec, root)
+        return LoadedData(datasets, {"digest": _digest(datasets[0])})
+
+    data = load_data(f"{spec.train} for {name}", read)
+    task = table_task(name, spec, root, *data.datasets)
+    vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
+    return task
+
+
+def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
+    """Return the training set and the test set."""
+    path = Path(root, spec.train)
+    train = read_dataset(path, spec)
+    if spec.test == spec.train:
+        return train, train
+    if spec.test is not None:
+        return train, read_dataset(Path(root, spec.test), spec, is_training=False)
+    with reading(path):
+        is_test = torch.from_numpy(choose_held_out(train.tensors[1].numpy(), spec.holdout))
+    return _named(spec, *train[~is_test]), _named(spec, *train[is_test])
+
+
+def read_dataset(
+    path: Path,
+    spec: TableSpec,
+    is_training: bool = True,
+    read: Callable[[], CsvTable] | None = None,
+    remedy: str = REMEDY,
+) -> TensorDataset:
+    """Read a labelled file. An undeclared category is an error only in training data.
+
+    A federated guest passes `read`, which translates its names and values, and its own `remedy`.
+    """
+    names, known = [*spec.column_names, spec.label], known_values(spec.columns, spec.classes)
+    with reading(path):
+        table = read() if read else read_records(path, names, known)
+        warn(path, table.notes)
+        unknown = unknown_categories(table, spec.columns)
+        if unknown and is_training:
+            raise JobError(f"{unknown[0]} {remedy}")
+        is_new_data = read is not None or not is_training  # The bins were chosen without it.
+        inputs, targets, notes = encode_labelled(table, spec, remedy, checks_range=is_new_data)
+    warn(path, [*unknown, *notes])
+    return _named(spec, torch.from_numpy(inputs), torch.from_numpy(targets))
+
+
+def _named(spec: TableSpec, inputs: Tensor, targets: Tensor) -> TensorDataset:
+    dataset = TensorDataset(inputs, targets)
+    vars(dataset).update(columns=spec.column_names, classes=spec.classes)  # for the signature
+    return dataset

@@ -1,0 +1,1 @@
+"""The datasets and batches that tasks share."""

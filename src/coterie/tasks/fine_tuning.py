@@ -1,0 +1,226 @@
+"""The task that fine-tunes a causal language model, with LoRA or in full."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.task_specs import TEST_LOSS
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.loading import load_config
+from coterie.errors import JobError
+from coterie.llm.attention import check_causal, enable_packing
+from coterie.llm.chat_examples import ChatExamples, load_examples
+from coterie.llm.loss import summed_losses
+from coterie.llm.model import (
+    initialize_adapter,
+    keep_only_adapter_in_state,
+    load_base,
+    load_base_tokenizer,
+    with_adapter,
+)
+from coterie.llm.packing import count_labels
+from coterie.machine.precision import fastest_dtype, is_slow
+from coterie.machine.torch_device import best_device
+from coterie.machine.torch_modules import eval_mode
+from coterie.runs.signature import InputTensor, Signature
+from coterie.tasks.datasets.samples import read_samples
+from coterie.tasks.hooks import Progress, TrainingHooks
+from coterie.tasks.sharing.loading import LoadedData, load_data
+from coterie.types import Batch
+
+MAX_COSTS = 1_000_000  # more would not fit into one message
+TOKEN_INPUTS = tuple(
+    InputTensor(name=name, datatype="INT64", shape=(-1,))
+    for name in ("input_ids", "attention_mask")
+)
+
+VALIDATION_BATCH_SIZE = 16
+
+
+class LanguageModel:
+    """Fine-tunes the model of a job on its examples. The loss is a mean over labelled tokens."""
+
+    kind: ClassVar[str] = "language_model"
+    is_weighted = True
+    examples: ChatExamples  # Agents use `train` instead, because they may lack the file.
+
+    def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
+        self.name, self.spec, self.root = name, spec, root
+        data = load_data(spec.train, self._read)
+        self.train, self._validation = data.datasets
+        self._summary, self._notes = data.summary, data.notes
+        # Agents compare this hash of the tokenized examples.
+        self.examples_digest: str = data.summary["digest"]
+        # Steps are divided among agents by the tokens of each example.
+        self.sample_costs: tuple[int, ...] = tuple(data.summary["lengths"])
+        self.signature = Signature(
+            inputs=TOKEN_INPUTS,
+            is_chat=data.summary["is_chat"],
+            tokens_per_sample=data.summary["num_tokens"] / self.num_train,
+        )
+
+    def _read(self) -> LoadedData:
+        spec, root, validation = self.spec, self.root, self.spec.validation
+        tokenizer = load_base_tokenizer(spec, root)
+        self.examples = examples = load_examples(
+            Path(root, spec.train),
+            tokenizer,
+            max_length(spec, root),
+            Path(root, validation) if isinstance(validation, str) else validation,
+        )
+        summary = _summarize(examples) | {"is_chat": bool(tokenizer.chat_template)}
+        return LoadedData([examples.train, examples.validation], summary, examples.notes)
+
+    @property
+    def args(self) -> Mapping[str, Any]:
+        """The keys of the job's `task` section."""
+        return self.spec.model_dump(exclude={"kind"})
+
+    @property
+    def num_train(self) -> int:
+        """The number of training examples."""
+        return len(self.train)
+
+    @cached_property
+    def dtype(self) -> torch.dtype:
+        """The precision in which this machine computes."""
+        if self.spec.precision == "auto":
+            return fastest_dtype(best_device())
+        return torch.bfloat16 if self.spec.precision == "bfloat16" else torch.float32
+
+    def build(self) -> nn.Module:
+        """Create a model on this machine's device. Models with LoRA share their frozen weights."""
+        if self.spec.lora is None:
+            return self._load(torch.float32).train()
+        _, commit = locate(self.spec, self.root)
+        model: nn.Module = with_adapter(self._frozen_base, self.spec.lora, commit)
+        initialize_adapter(model, torch.initial_seed())  # the learner has set the job's seed
+        keep_only_adapter_in_state(model)
+        return model.train()
+
+    @cached_property
+    def _frozen_base(self) -> nn.Module:
+        return self._load(self.dtype).requires_grad_(False)
+
+    def _load(self, dtype: torch.dtype) -> nn.Module:
+        model: Any = load_base(self.spec, self.root, dtype).to(best_device())
+        self.check_tokens(len(model.get_input_embeddings().weight))
+        check_causal(model, self.spec.model)
+        enable_packing(model)
+        return model  # type: ignore[no-any-return]
+
+    def check_tokens(self, num_embeddings: int) -> None:
+        """Raise JobError if the data contains a token that the model has no embedding for."""
+        if (largest := self._summary["max_token"]) >= num_embeddings:
+            raise JobError(
+                f"The data contains the token {largest}, but {self.spec.model} has only "
+                f"{num_embeddings} embeddings. Use the tokenizer that belongs to the model, or "
+                "resize its embeddings and save it again."
+            )
+
+    def fetch(self, indices: Sequence[int]) -> Batch:
+        """Return the examples at `indices`. They are packed when the loss is computed."""
+        return Batch(read_samples(self.train, indices), len(indices))
+
+    def weight(self, model: nn.Module, batch: Batch) -> float:
+        """Return the number of labelled tokens, by which the gradients of agents are weighted."""
+        return count_labels(batch.data)
+
+    def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
+        """Yield each micro-batch's part of the mean loss."""
+        num_labels = count_labels(batch.data)
+        return (loss / num_labels for loss in summed_losses(model, batch.data, self.dtype))
+
+    def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Compute the mean loss, and keep the activations of all micro-batches."""
+        return torch.stack([*self.partial_losses(model, batch)]).sum()
+
+    def score(self, model: nn.Module) -> dict[str, float]:
+        """Return the mean loss on the validation examples."""
+        with eval_mode(model):
+            return self.combine_scores(output for _, output in self.score_batches(model))
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether agents can share an evaluation, which they always can."""
+        return True
+
+    def score_batches(
+        self, model: nn.Module, bounds: Sequence[int] = ()
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield each validation batch's size with its summed loss and its number of labels."""
+        num = len(self._validation)
+        for start, stop in pairwise(bounds or (*range(0, num, VALIDATION_BATCH_SIZE), num)):
+            examples = read_samples(self._validation, range(start, stop))
+            loss_sum = math.fsum(map(float, summed_losses(model, examples, self.dtype)))
+            yield stop - start, (loss_sum, count_labels(examples))
+
+    def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
+        """Compute the mean loss from the outputs of `score_batches`."""
+        losses, counts = zip(*outputs, strict=True)
+        return {TEST_LOSS: math.fsum(losses) / sum(counts)}
+
+    def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
+        """Return the hooks that clip the gradient."""
+        if self.spec.max_grad_norm is None:
+            return TrainingHooks()
+        trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        return _Clipping(trained, self.spec.max_grad_norm)
+
+    def remarks(self, model: nn.Module) -> Sequence[str]:
+        """Return the warnings about the data and the precision."""
+        if not is_slow(torch.device(best_device()), self.dtype):
+            return self._notes
+        slow = (
+            "`task.precision` is bfloat16, in which this device trains many times more slowly "
+            "than in float32. Set it to `auto`."
+        )
+        return (*self._notes, slow)
+
+
+def _summarize(examples: ChatExamples) -> dict[str, Any]:
+    """Compute everything that needs all examples, for agents that receive only some of them."""
+    train, digest = examples.train, hashlib.sha256()
+    for example in train:
+        digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
+    return {
+        "digest": digest.hexdigest(),
+        "lengths": [len(each["input_ids"]) for each in train] if len(train) <= MAX_COSTS else [],
+        "num_tokens": examples.num_tokens,
+        "max_token": max(int(each["input_ids"].max()) for each in (*train, *examples.validation)),
+    }
+
+
+def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
+    """Return the job's `max_length`, or the model's context if that is shorter.
+
+    Raises JobError for an encoder-decoder model, of which transformers would load only one half.
+    """
+    config = load_config(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
+    if config.is_encoder_decoder:
+        raise JobError(
+            f"{spec.model} has an encoder and a decoder, but this task fine-tunes only causal "
+            "language models. Train it as a supervised task with the loss `coterie.own_loss`."
+        )
+    context = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
+    return min(spec.max_length, context) if context > 0 else spec.max_length
+
+
+@dataclass
+class _Clipping(TrainingHooks):
+    parameters: list[nn.Parameter]
+    max_norm: float
+
+    def before_step(self) -> None:
+        nn.utils.clip_grad_norm_(self.parameters, self.max_norm)

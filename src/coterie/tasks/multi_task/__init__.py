@@ -1,0 +1,1 @@
+"""Multi-task learning with a shared trunk and one head per task."""

@@ -1,0 +1,1 @@
+"""Learning without labels: autoencoders, clustering and contrastive learning."""

@@ -1,0 +1,75 @@
+"""Under --exact, one agent computes each step of a loop that edits its gradients."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch.utils.data import DataLoader, TensorDataset
+
+from coterie.errors import JobError
+from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.gradient_edits import GradientWatch
+from tests.support.gradient_edits import EDITS, clip
+from tests.support.losses import make_model, make_samples
+from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, run_shared, weights_of
+
+
+def script(*edits, accumulate=1, is_scaled=False, hook=None):
+    def train(me):
+        model, scaler = make_model(), torch.amp.GradScaler("cpu", enabled=is_scaled)
+        loader = DataLoader(TensorDataset(*make_samples(NUM_SAMPLES)), STEP_SIZE // accumulate)
+        model, optimizer, loader = (me or SingleAgent()).prepare(
+            model, torch.optim.SGD(model.parameters(), 0.02), loader, accumulate=accumulate
+        )
+        if hook:
+            model[0].weight.register_hook(hook)
+        for x, y in loader:
+            scaler.scale(F.mse_loss(model(x), y) / accumulate).backward()
+            scaler.unscale_(optimizer)
+            for edit in edits:
+                edit(model)
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+        return weights_of(model)
+
+    return train
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+@pytest.mark.parametrize("edit", EDITS)
+def test_edited_gradients_are_exact(edit, accumulate):
+    (first, _), block = assert_exact(script(edit, clip, accumulate=accumulate), may_cut=False)
+    assert block.shares == {"a": 12, "b": 0}
+    assert ["changes gradients" in text for text in first.warnings] == [True]
+
+
+def test_a_gradient_hook_is_exact():
+    assert_exact(script(hook=lambda gradient: gradient.clamp(-0.02, 0.02)), may_cut=False)
+
+
+@pytest.mark.parametrize("options", [{"is_scaled": True}, {"accumulate": 3}])
+def test_clipping_and_scaling_keep_their_parallelism(options):
+    assert_exact(script(clip, **options), may_cut=True)
+
+
+def test_an_edit_after_clipping_is_refused_with_an_exact_remedy():
+    def clip_at_once(model):
+        norm = torch.nn.utils.get_total_norm([p.grad for p in model.parameters()])
+        torch.nn.utils.clip_grads_with_norm_(model.parameters(), 0.1, norm)
+
+    with pytest.raises(JobError, match="clip_grads_with_norm_"):
+        run_shared(script(clip, EDITS[-1]))
+    assert_exact(script(clip_at_once, EDITS[-1]), may_cut=False)
+
+
+def test_other_gradients_may_be_edited_after_clipping():
+    train = script(lambda model: clip(model[0]), lambda model: EDITS[-1](model[1:]))
+    assert_exact(train, may_cut=False)
+
+
+def test_a_hook_that_runs_after_accumulation_counts_as_an_edit():
+    parameter = torch.nn.Parameter(torch.ones(2))
+    parameter.register_post_accumulate_grad_hook(lambda each: None)
+    with (watch := GradientWatch(lambda: [parameter], may_drop=False)).backward(counts_hooks=True):
+        parameter.sum().backward()
+    assert watch.has_edits

@@ -1,0 +1,159 @@
+"""Samples are in order, whatever process fetches them, and the next batch is prefetched."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from coterie.scripts.user_loop import prefetch
+from coterie.scripts.user_loop.prefetch import BatchFetcher, pack_samples
+from coterie.training.random_state import RandomState
+
+
+class Noted:
+    """A dataset that records what is read."""
+
+    def __init__(self) -> None:
+        self.asked: list[int] = []
+
+    def __len__(self) -> int:
+        return 20
+
+    def __getitem__(self, index: int) -> int:
+        self.asked.append(index)
+        return 10 * index
+
+
+class ProcessIds:
+    """A dataset of the process ids that read it."""
+
+    def __len__(self) -> int:
+        return 20
+
+    def __getitem__(self, index: int) -> tuple[int, int]:
+        return index, os.getpid()
+
+
+def in_order(indices: Sequence[int]) -> Sequence[int]:
+    return [i + len(indices) for i in indices]
+
+
+@pytest.fixture
+def noted(monkeypatch: pytest.MonkeyPatch) -> Noted:
+    """Its workers are no processes, and read as soon as they are asked."""
+
+    class Workers:
+        def __init__(self, loader: Any, samples: Any, asked: list[Sequence[int]], _: Any) -> None:
+            self._samples, self._asked = samples, asked
+
+        def __iter__(self) -> Any:
+            return iter([pack_samples([self._samples[i] for i in part]) for part in self._asked])
+
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    monkeypatch.setattr(prefetch, "start_workers", Workers)
+    return Noted()
+
+
+def test_workers_prefetch_the_next_batch(noted: Noted) -> None:
+    fetcher = BatchFetcher(DataLoader(noted, num_workers=2), noted, in_order)  # type: ignore[arg-type]
+    assert fetcher.fetch([0, 1, 2]).tolist() == [0, 10, 20]
+    assert fetcher.fetch([3, 4, 5]).tolist() == [30, 40, 50]
+    assert noted.asked == list(range(9))
+    assert fetcher.fetch([6, 7, 8]).tolist() == [60, 70, 80]
+    assert noted.asked == list(range(12))
+
+
+def test_wrong_predictions_are_discarded(noted: Noted) -> None:
+    fetcher = BatchFetcher(DataLoader(noted, num_workers=2), noted, in_order)  # type: ignore[arg-type]
+    for indices in ([0, 1, 2], [3, 4, 5], [9, 7], [1], [2]):
+        assert fetcher.fetch(indices).tolist() == [10 * i for i in indices]
+
+
+@pytest.mark.parametrize(("num_workers", "worth_s"), [(0, 0.0), (2, 60.0)])
+def test_the_loop_fetches_samples_that_are_fast_or_have_no_workers(
+    noted: Noted, monkeypatch: pytest.MonkeyPatch, num_workers: int, worth_s: float
+) -> None:
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", worth_s)
+    loader = DataLoader(noted, num_workers=num_workers)  # type: ignore[arg-type]
+    fetcher = BatchFetcher(loader, noted, in_order)
+    fetcher.fetch([0, 1])
+    fetcher.fetch([2, 3])
+    assert noted.asked == [0, 1, 2, 3]
+
+
+@pytest.mark.processes
+def test_a_loader_s_own_workers_share_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    begun: list[int] = []
+    process_ids: Any = ProcessIds()
+    loader = DataLoader(process_ids, num_workers=2, worker_init_fn=begun.append)
+    fetcher = BatchFetcher(loader, process_ids, in_order)
+    fetcher.fetch([0, 1, 2, 3])
+    for first in (4, 8, 0):  # the last was not foreseen
+        indices, pids = fetcher.fetch(range(first, first + 4))
+        assert indices.tolist() == list(range(first, first + 4))
+        assert len({*pids.tolist()} - {os.getpid()}) == 2
+
+
+class Random:
+    """A dataset of random numbers."""
+
+    def __len__(self) -> int:
+        return 20
+
+    def __getitem__(self, index: int) -> tuple[float, float, float]:
+        return torch.rand(()).item(), float(np.random.rand()), random.random()
+
+
+def seed_workers_alike(_: int) -> None:
+    for seed in (torch.manual_seed, np.random.seed, random.seed):
+        seed(0)  # type: ignore[operator]
+
+
+def test_workers_of_each_agent_draw_their_own_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    data: Any = Random()
+    drawn: dict[str, list[Any]] = {}
+    for run, agent in ("0", "a"), ("1", "a"), ("0", "b"):
+        state = RandomState("cpu")
+        state.seed(0, agent)
+        loader = DataLoader(data, num_workers=2, worker_init_fn=seed_workers_alike)
+        fetcher = BatchFetcher(loader, data, in_order)
+        with state:
+            fetcher.fetch([0, 1])
+            drawn[run + agent] = torch.stack(fetcher.fetch([2, 3])).flatten().tolist()
+    assert drawn["0a"] == drawn["1a"]
+    assert len({*drawn["0a"], *drawn["0b"]}) == 12
+
+
+class Switched(Random):
+    is_on = True
+
+    def __getitem__(self, index: int) -> Any:
+        return self.is_on, torch.rand(()).item()
+
+
+@pytest.mark.parametrize("are_persistent", [False, True])
+def test_workers_see_changes_between_epochs_unless_they_are_persistent(
+    monkeypatch: pytest.MonkeyPatch, are_persistent: bool
+) -> None:
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    data: Any = Switched()
+    loader = DataLoader(data, num_workers=1, persistent_workers=are_persistent)
+    fetcher = BatchFetcher(loader, data, lambda indices: ())
+    fetcher.fetch([0])
+    drawn = [fetcher.fetch([1])[1].item()]
+    data.is_on = False
+    for _ in range(2):
+        fetcher.begin_epoch()
+        is_on, number = fetcher.fetch([1])
+        assert is_on.item() == are_persistent
+        drawn.append(number.item())
+    assert len(set(drawn)) == 3

@@ -1,0 +1,254 @@
+"""A script's own state equals that of a plain run after a failure, a late start and a resume."""
+
+import itertools
+import math
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.testing import assert_close
+from torch.utils.data import DataLoader, TensorDataset
+
+from coterie.errors import JobError, TrainingError
+from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.registered_state import RegisteredState
+from coterie.transport.control.messages import IndexMiscounted, SendState
+from tests.support.script_threads import STOP, group, offer, run_agents, steps
+
+INPUTS = torch.randn(32, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+
+def prepared(me):
+    model = nn.Linear(3, 1).double()
+    for parameter in model.parameters():
+        nn.init.constant_(parameter, 0.1)
+    loader = DataLoader(TensorDataset(INPUTS, INPUTS.sin().sum(1, keepdim=True)), batch_size=8)
+    return me.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5), loader)
+
+
+def take_step(model, optimizer, batch, rate=None):
+    if rate:
+        optimizer.param_groups[0]["lr"] = rate
+    optimizer.zero_grad()
+    nn.functional.mse_loss(model(batch[0]), batch[1]).backward()
+    optimizer.step()
+
+
+def unregistered(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+    shadow, step, best_bias = [p.detach().clone() for p in model.parameters()], 0, math.inf
+    for _ in range(num_epochs):
+        for batch in loader:
+            take_step(model, optimizer, batch, 0.1 / (1 + step))
+            ema.update_parameters(model)
+            shadow = [
+                a.lerp(b.detach(), 0.2) for a, b in zip(shadow, model.parameters(), strict=True)
+            ]
+            step += 1
+            if step == 7:
+                _checkpoint = {"best_bias": best_bias}
+        best_bias = min(best_bias, model.weight.norm().item())
+    return model.state_dict(), ema.state_dict(), shadow, step, best_bias
+
+
+def registered(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    progress, history = {"rate": 0.1, "step": 0}, []
+    me.register_state(progress=progress, history=history)
+    for _ in me.epochs(num_epochs):
+        for batch in loader:
+            progress["step"] += 1
+            take_step(model, optimizer, batch, progress["rate"])
+            progress["rate"] *= 0.9
+        history.append(model.bias.item())
+    return model.state_dict(), progress, history
+
+
+def decayed_by_hand(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    for _ in range(num_epochs):
+        for batch in loader:
+            take_step(model, optimizer, batch)
+        optimizer.param_groups[0]["lr"] *= 0.5
+    return model.state_dict()
+
+
+def scheduled(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    scheduler, step = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5), 0
+    for _ in me.epochs(num_epochs):
+        for batch in loader:
+            take_step(model, optimizer, batch)
+            step += 1
+        scheduler.step()
+    return model.state_dict(), step
+
+
+def enumerated(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    for epoch in range(num_epochs):
+        for index, batch in enumerate(loader):
+            take_step(model, optimizer, batch, 0.1 / (1 + epoch * len(loader) + index))
+    return model.state_dict()
+
+
+def counted_by_range(me, num_epochs=4):
+    model, optimizer, loader = prepared(me)
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    for step in range(4 * num_epochs):
+        take_step(model, optimizer, next(batches), 0.1 / (1 + step))
+    return model.state_dict()
+
+
+REWINDABLE = [unregistered, registered, decayed_by_hand, scheduled]
+SCRIPTS = [*REWINDABLE, enumerated, counted_by_range]
+
+
+def late_start(train, at, *before):
+    rest = [group(2, "ab"), *steps(2, at, 16, {"a": 5, "b": 3}), offer(2, 4), STOP]
+    return run_agents(
+        train, {"a": [group(1, "a"), *steps(1, 0, at, {"a": 8}), *before, *rest], "b": rest}
+    )
+
+
+def failure(train, at):
+    """Let the first agent fail in a step, and a new one join before that step is repeated."""
+    start = [group(1, "ab"), *steps(1, 0, at + 1, {"a": 5, "b": 3})]
+    rest = [group(3, "bc"), *steps(3, at, 16, {"b": 6, "c": 2})[at % 4 == 0 :], offer(3, 4), STOP]
+    survivor = [*start, group(2, "b", at_once=True), *rest]
+    return run_agents(train, {"a": start[:-1], "b": survivor, "c": rest})[1:]
+
+
+def assert_as_alone(train, agents):
+    for agent in agents:
+        assert_close(agent.result, train(SingleAgent()), rtol=0, atol=1e-6)
+        assert not agent.warnings
+
+
+@pytest.mark.parametrize("train", SCRIPTS)
+@pytest.mark.parametrize("when", [(1,), (3,), (8,), (8, offer(1, 2))])
+def test_a_late_agent_continues_with_the_state_of_the_group(train, when):
+    assert_as_alone(train, late_start(train, *when))
+
+
+@pytest.mark.parametrize("train", REWINDABLE)
+@pytest.mark.parametrize("at", [0, 1, 8, 15])
+def test_an_interrupted_step_counts_once(train, at):
+    assert_as_alone(train, failure(train, at))
+
+
+def test_a_schedule_that_starts_again_is_reported():
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        rates = itertools.count(0.1, -0.005)
+        for _ in me.epochs(4):
+            for batch in loader:
+                take_step(model, optimizer, batch, next(rates))
+
+    assert "although the run had reached 0.055" in late_start(train, 10)[1].warnings[0]
+
+
+@pytest.mark.parametrize("when", [(6,), (8,), (8, offer(1, 2))])
+def test_a_loop_that_prefetches_keeps_its_count(when):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        batches = itertools.chain.from_iterable(itertools.repeat(loader))
+        batch, step, seen = next(batches), 0, []
+        while step < 16:
+            current, batch = batch, next(batches)
+            take_step(model, optimizer, current)
+            step += 1
+            seen.append((step, model.bias.item()))
+        return seen[-6:]
+
+    first, late = late_start(train, *when)
+    assert late.result == first.result
+
+
+def test_a_loop_index_that_cannot_go_back_is_reported():
+    survivor, _ = failure(enumerated, 9)
+    assert IndexMiscounted(variable="index", affects_training=True) in survivor.sent
+
+
+@pytest.mark.parametrize("train", SCRIPTS)
+@pytest.mark.parametrize(("at", "ending"), [(6, []), (8, [offer(1, 2)])], ids=["stopped", "ended"])
+def test_a_resumed_script_continues_with_its_state(train, at, ending):
+    save = SendState(group_version=1, ticket=at, includes_model=True)
+    orders = [group(1, "a"), *steps(1, 0, at, {"a": 8}), *ending, save]
+    (first,) = run_agents(partial(train, num_epochs=2), {"a": orders})
+    rest = [group(1, "a"), offer(1, at // 4), *steps(1, at, 16, {"a": 8}), offer(1, 4), STOP]
+    assert_as_alone(train, run_agents(train, {"a": rest}, first.checkpoint))
+
+
+def evaluated(me):
+    model, optimizer, loader = prepared(me)
+    history = []
+    for _ in range(4):
+        for index, batch in enumerate(loader):
+            take_step(model, optimizer, [each / (1 + index) for each in batch])
+        history.append(me.agree(me.is_first and model.bias.item()))
+    return history
+
+
+def test_an_index_that_only_the_loss_uses_is_reported_too():
+    assert (
+        IndexMiscounted(variable="index", affects_training=False) in failure(evaluated, 9)[0].sent
+    )
+
+
+def test_a_resumed_script_receives_the_agreed_values_of_finished_epochs():
+    save = SendState(group_version=1, ticket=9, includes_model=True)
+    (first,) = run_agents(evaluated, {"a": [group(1, "a"), *steps(1, 0, 9, {"a": 8}), save]})
+    rest = [group(1, "a"), offer(1, 2), *steps(1, 9, 16, {"a": 8}), offer(1, 4), STOP]
+    (resumed,) = run_agents(evaluated, {"a": rest}, first.checkpoint)
+    assert resumed.result[:2] == pytest.approx(evaluated(SingleAgent())[:2])
+
+
+def test_a_late_agent_does_not_overwrite_state_that_nobody_registered(tmp_path):
+    def train(me):
+        model, optimizer, loader = prepared(me)
+        keys = []
+        for _ in me.epochs(4):
+            for batch in loader:
+                take_step(model, optimizer, batch)
+                keys.append(me.agree(0))
+        (tmp_path / me.name).write_text("saved by an agent that took every step")
+        with me.running():
+            torch.save(keys, tmp_path / me.name)
+        return keys
+
+    first, late = late_start(train, 10)
+    assert len(torch.load(tmp_path / "a")) == 16
+    assert (tmp_path / "b").read_text().startswith("saved by an agent")
+    assert late.result[-6:] == first.result[-6:]
+
+
+def test_a_script_that_stops_while_it_catches_up_is_an_error():
+    orders = [group(1, "a"), *steps(1, 9, 10, {"a": 8})]
+    with pytest.raises(TrainingError, match="ended while it passed over epochs"):
+        run_agents(partial(decayed_by_hand, num_epochs=1), {"a": orders})
+
+
+def test_nested_objects_are_restored_in_place():
+    @dataclass
+    class Queue:
+        keys: torch.Tensor
+        sizes: tuple
+
+    source, target, keys = RegisteredState(), RegisteredState(), torch.zeros(2)
+    source.add({"queue": Queue(torch.ones(2), (1, 2))})
+    target.add({"queue": (queue := Queue(keys, ()))})
+    target.load_state_dict(source.state_dict())
+    assert (keys.tolist(), queue.sizes) == ([1, 1], (1, 2))
+
+
+@pytest.mark.parametrize(
+    ("value", "text"), [(0, "Keep numbers in a dict"), ([{1}], "builtins.set")]
+)
+def test_state_that_cannot_be_restored_is_refused(value, text):
+    with pytest.raises(JobError, match=text):
+        SingleAgent().register_state(step=value)
