@@ -23,6 +23,7 @@ from pydantic.fields import FieldInfo
 
 import coterie
 from coterie import cli, former_names
+from coterie.cli.help_screen import parameter_sections, parameter_term, shown_default
 from coterie.config.cluster import Cluster
 from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
@@ -45,7 +46,7 @@ def exported_name(name: str) -> str:
 # Names below `coterie`, by section. Methods to document follow a colon, and `*` stands for all.
 API = {
     "Training": "train federate load launch.result.RunResult:* load_job Job",
-    "Your own loop": "join shared_dataset agents.user_loop.api.ScriptAgent:*",
+    "Your own loop": "join shared_dataset scripts.user_loop.api.ScriptAgent:*",
     "Tasks": "Supervised MultiTask:alone Prototypes Autoencoder:anomaly Contrastive:embed Clusters "
     "KMeans GaussianMixture PerCentre",
     "Data": "Table Transformed Streamed",
@@ -57,7 +58,7 @@ API = {
     "sklearn.Classifier sklearn.Regressor",
     "Strategies": " ".join(["parse", *map(exported_name, TRANSFORMS)]),
     "Exceptions": "CoterieError JobError StrategyError JoinError TrainingError UserCodeError "
-    "NonFiniteError CheckpointError KnowledgeUpdateError Aborted",
+    "NonFiniteError CheckpointError KnowledgeUpdateError Aborted Unavailable",
 }
 
 
@@ -118,23 +119,16 @@ def commands() -> Iterator[str]:
 def command_section(name: str, command: Any) -> Iterator[str]:
     yield f"### {name}"
     yield prose(command.help)
-    shown = [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
-    yield "\n".join(map(parameter_entry, shown))
+    sections = parameter_sections(name.removeprefix("coterie "), command.params)
+    yield "\n".join(parameter_entry(each) for found in sections.values() for each in found)
     for word, subcommand in getattr(command, "commands", {}).items():
         yield from command_section(f"{name} {word}", subcommand)
 
 
 def parameter_entry(parameter: Any) -> str:
-    if parameter.param_type_name == "argument":
-        term = parameter.metavar or parameter.name.upper()
-    else:
-        members = getattr(parameter.type_descriptor.annotation, "__members__", {})
-        choices = "|".join(member.value for member in members.values())
-        value = "" if parameter.is_flag else parameter.metavar or choices or "VALUE"
-        term = f"{', '.join([*parameter.opts, *parameter.secondary_opts])} {value}".strip()
-    default = getattr(parameter.default, "value", parameter.default)
-    facts = f"default: `{default}`" if default and parameter.show_default else ""
-    return entry(term, "required" if parameter.required else facts, parameter.help)
+    facts = f"default: `{default}`" if (default := shown_default(parameter)) else ""
+    facts = "required" if parameter.required else facts
+    return entry(parameter_term(parameter), facts, parameter.help)
 
 
 # -- Job, cluster and guest files ------------------------------------------------------------------

@@ -240,10 +240,10 @@ class TestMain:
         assert (result.exit_code, result.stdout.split()[0]) == (0, "coterie")
 
     def test_help_lists_every_command_in_its_section(self) -> None:
-        listed = re.findall(r"^╭─ ([\w ]+) ─|^│ ([a-z]+) ", coterie("--help").stdout, re.MULTILINE)
+        listed = re.findall(r"^([\w ]+):$|^ ([a-z]+) ", coterie("--help").stdout, re.MULTILINE)
         sections = cli.COMMANDS_BY_SECTION.items()
         expected = [word for section, names in sections for word in (section, *names)]
-        assert ["".join(each) for each in listed] == ["Options", *expected]
+        assert ["".join(each) for each in listed] == [*expected, "Options"]
 
     def test_help_and_explain_load_no_torch(self, tmp_path: Path) -> None:
         write_run(tmp_path / "runs" / "first", {"kind": "run"})

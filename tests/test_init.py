@@ -58,6 +58,7 @@ PUBLIC = [
     "Table",
     "TrainingError",
     "Transformed",
+    "Unavailable",
     "UserCodeError",
     "__version__",
     "chain",

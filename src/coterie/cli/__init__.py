@@ -11,13 +11,14 @@ import io
 import os
 import sys
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from typer.core import TyperGroup
 
 from coterie import __version__
 from coterie.cli.deployment import containers, deploy
+from coterie.cli.help_screen import Command, Group
+from coterie.cli.help_sections import COMMANDS_BY_SECTION as COMMANDS_BY_SECTION
 from coterie.cli.inspection import dashboard, inspect_run, runs
 from coterie.cli.machines import cache, doctor, join, pairings
 from coterie.cli.models import chat, evaluate, predict, serve
@@ -26,37 +27,8 @@ from coterie.cli.process_exit import exit_process
 from coterie.cli.training import finetune, init, train
 from coterie.machine.torch_import import allow_cpu_fallback, request_huge_pages
 
-# The commands of each section of `coterie --help`, in the order in which they are listed.
-COMMANDS_BY_SECTION = {
-    "Train": ("demo", "init", "train", "finetune", "run", "examples"),
-    "Use a trained model": ("predict", "chat", "serve", "export", "evaluate"),
-    "Inspect runs": (
-        "runs",
-        "dashboard",
-        "top",
-        "logs",
-        "plot",
-        "explain",
-        "track",
-        "audit",
-        "graph",
-    ),
-    "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
-    "Plan a cluster": ("plan", "simulate", "place"),
-    "Deploy and configure": ("deploy", "keys", "health", "schema"),
-}
-SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for name in names}
-
-
-class _OrderedCommands(TyperGroup):
-    """Lists commands by section. Typer would put those with subcommands last."""
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        return [*SECTIONS, *(name for name in self.commands if name not in SECTIONS)]
-
-
 app = typer.Typer(
-    cls=_OrderedCommands,
+    cls=Group,
     no_args_is_help=True,
     rich_markup_mode="markdown",
     pretty_exceptions_enable=False,  # Typer's tracebacks would print the user's values.
@@ -120,13 +92,11 @@ for command in (
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
     *(finetune.finetune, chat.chat, pairings.pairings),
 ):
-    app.command(rich_help_panel=SECTIONS[command.__name__])(command)
-app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)
-app.command(
-    cls=train.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=train.UP_SETTINGS
-)(train.up)
-app.add_typer(runs.app, name="runs", rich_help_panel=SECTIONS["runs"])
-app.add_typer(cache.app, name="cache", rich_help_panel=SECTIONS["cache"])
-app.add_typer(deploy.app, name="deploy", rich_help_panel=SECTIONS["deploy"])
+    app.command(cls=Command)(command)
+app.command(cls=Command, context_settings=train.RUN_SETTINGS)(train.run)
+app.command(cls=train.UpCommand, context_settings=train.UP_SETTINGS)(train.up)
+app.add_typer(runs.app, name="runs")
+app.add_typer(cache.app, name="cache")
+app.add_typer(deploy.app, name="deploy")
 for internal_command in (join.stand_by, serve.replica, serve.stage):
-    app.command(hidden=True)(internal_command)
+    app.command(cls=Command, hidden=True)(internal_command)

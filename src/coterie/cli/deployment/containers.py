@@ -55,7 +55,9 @@ def health(
     max_silence_s: Annotated[
         float,
         typer.Option(
-            min=0.0, help="Report a failure after this many seconds without a sign of life."
+            metavar="SECONDS",
+            min=0.0,
+            help="Report a failure after this many seconds without a sign of life.",
         ),
     ] = 120.0,
     as_json: AsJson = False,

@@ -16,6 +16,7 @@ from coterie.cli.deployment.deploy_options import (
     OutFolder,
     ScriptArguments,
 )
+from coterie.cli.help_screen import Command, Group
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED
@@ -23,11 +24,13 @@ from coterie.errors import EXIT_FAILED
 CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
 
 app = typer.Typer(
-    no_args_is_help=True, help="Write and check deployment files for Kubernetes and Slurm."
+    cls=Group,
+    no_args_is_help=True,
+    help="Write and check deployment files for Kubernetes and Slurm.",
 )
 
 
-@app.command()
+@app.command(cls=Command)
 @expand_options(KubernetesOptions)
 def kubernetes(
     source: Annotated[
@@ -56,7 +59,7 @@ def kubernetes(
         write_output({"folder": str(out), "files": list(files)}, lines)
 
 
-@app.command()
+@app.command(cls=Command)
 def check(
     ctx: typer.Context,
     path: Annotated[
@@ -100,15 +103,21 @@ class SlurmOptions(DeployOptions):
     nodes: Annotated[
         int | None,
         typer.Option(
-            min=1, help="The number of nodes. Defaults to enough nodes for the job's agents."
+            metavar="N",
+            min=1,
+            help="The number of nodes. Defaults to enough nodes for the job's agents.",
         ),
     ] = None
     gpus: Annotated[
-        int, typer.Option(min=0, help="The number of GPUs per node. Each GPU gets one agent.")
+        int,
+        typer.Option(
+            metavar="N", min=0, help="The number of GPUs per node. Each GPU gets one agent."
+        ),
     ] = 0
     minutes: Annotated[
         int,
         typer.Option(
+            metavar="N",
             min=5,
             help="Slurm's time limit in minutes. When it is reached, the run saves a checkpoint "
             "and is requeued.",
@@ -123,7 +132,7 @@ class SlurmOptions(DeployOptions):
     ] = None
 
 
-@app.command()
+@app.command(cls=Command)
 @expand_options(SlurmOptions)
 def slurm(
     path: Annotated[Path, typer.Argument(metavar="JOB", help="A job file or a script.")],

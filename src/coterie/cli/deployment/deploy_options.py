@@ -62,7 +62,9 @@ class DeployOptions:
     cpus: Annotated[
         int | None,
         typer.Option(
-            min=1, help="The number of cores of each agent or server. By default it is measured."
+            metavar="N",
+            min=1,
+            help="The number of cores of each agent or server. By default it is measured.",
         ),
     ] = None
     force: Annotated[
@@ -141,18 +143,28 @@ class KubernetesOptions(DeployOptions):
     name: Annotated[
         str,
         typer.Option(
-            help="The name of the Kubernetes objects. Defaults to the name of the job or run."
+            metavar="NAME",
+            help="The name of the Kubernetes objects. Defaults to the name of the job or run.",
         ),
     ] = ""
     namespace: Annotated[
-        str, typer.Option(help="An existing namespace. Defaults to kubectl's current namespace.")
+        str,
+        typer.Option(
+            metavar="NAME", help="An existing namespace. Defaults to kubectl's current namespace."
+        ),
     ] = ""
     image: Annotated[
         str,
-        typer.Option(help="The container image. It must be Coterie's image, or be built on it."),
+        typer.Option(
+            metavar="IMAGE",
+            help="The container image. It must be Coterie's image, or be built on it.",
+        ),
     ] = ""
     pull_secret: Annotated[
-        str, typer.Option(help="The Secret with the credentials for the image's registry.")
+        str,
+        typer.Option(
+            metavar="NAME", help="The Secret with the credentials for the image's registry."
+        ),
     ] = ""
     code: Annotated[
         str,
@@ -165,7 +177,10 @@ class KubernetesOptions(DeployOptions):
         ),
     ] = "image"
     store_secret: Annotated[
-        str, typer.Option(help="The Secret with the environment variables for an object store.")
+        str,
+        typer.Option(
+            metavar="NAME", help="The Secret with the environment variables for an object store."
+        ),
     ] = ""
     gpu: Annotated[
         bool, typer.Option("--gpu", help="Request one GPU for each agent or server.")
@@ -174,6 +189,7 @@ class KubernetesOptions(DeployOptions):
     agents: Annotated[
         int | None,
         typer.Option(
+            metavar="N",
             min=1,
             help="Training: the number of agents to start with. Defaults to the job's number, "
             "or 2.",
@@ -181,7 +197,10 @@ class KubernetesOptions(DeployOptions):
     ] = None
     storage_class: Annotated[
         str,
-        typer.Option(help="Training: the storage class of the volume that holds the run folder."),
+        typer.Option(
+            metavar="NAME",
+            help="Training: the storage class of the volume that holds the run folder.",
+        ),
     ] = ""
     shared_volume: Annotated[
         bool,
@@ -248,11 +267,15 @@ class KubernetesOptions(DeployOptions):
     ] = None
     replicas: Annotated[
         int | None,
-        typer.Option(min=1, help="Serving: the minimum number of replicas. Defaults to 2."),
+        typer.Option(
+            metavar="N", min=1, help="Serving: the minimum number of replicas. Defaults to 2."
+        ),
     ] = None
     max_replicas: Annotated[
         int | None,
-        typer.Option(min=1, help="Serving: the maximum number of replicas. Defaults to 10."),
+        typer.Option(
+            metavar="N", min=1, help="Serving: the maximum number of replicas. Defaults to 10."
+        ),
     ] = None
     scale_on_requests: Annotated[
         bool,

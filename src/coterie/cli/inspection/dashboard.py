@@ -60,10 +60,13 @@ WithDashboard = Annotated[
 class DashboardOptions:
     """The dashboard's address and access control. Environment variables supply the defaults."""
 
-    host: Annotated[str, typer.Option(help="The address to listen on. Defaults to 127.0.0.1.")] = ""
+    host: Annotated[
+        str, typer.Option(metavar="HOST", help="The address to listen on. Defaults to 127.0.0.1.")
+    ] = ""
     port: Annotated[
         int | None,
         typer.Option(
+            metavar="PORT",
             min=0,
             max=MAX_PORT,
             help="The port to listen on. Defaults to 8900, or to any free port if that one is "

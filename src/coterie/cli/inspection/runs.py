@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from coterie.cli.help_screen import Command, Group
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     RUN_HELP,
@@ -19,7 +20,7 @@ from coterie.cli.output import (
     runs_in,
 )
 
-app = typer.Typer(invoke_without_command=True)
+app = typer.Typer(cls=Group, invoke_without_command=True)
 
 
 @app.callback()
@@ -45,7 +46,7 @@ def list_runs(
         write_output({"runs": [each.as_dict() for each in found]}, lines or [none])
 
 
-@app.command()
+@app.command(cls=Command)
 def rm(
     names: Annotated[
         list[str], typer.Argument(metavar="RUN...", help=RUN_HELP, autocompletion=complete_run)

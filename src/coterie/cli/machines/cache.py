@@ -7,12 +7,13 @@ from typing import Annotated
 
 import typer
 
+from coterie.cli.help_screen import Command, Group
 from coterie.cli.output import AsJson, command_output
 from coterie.data.pretrained.model_cache import cache_folder, cached_models
 from coterie.errors import JobError, format_size
 from coterie.runs.log.event_text import printable
 
-app = typer.Typer(invoke_without_command=True)
+app = typer.Typer(cls=Group, invoke_without_command=True)
 
 
 @app.callback()
@@ -38,7 +39,7 @@ def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
         write_output({"folder": str(folder), "models": rows}, lines)
 
 
-@app.command()
+@app.command(cls=Command)
 def clear(
     names: Annotated[
         list[str] | None,

@@ -54,7 +54,7 @@ class GuestOptions:
         Path, typer.Option(metavar="DIR", help="The folder that contains the task's code.")
     ] = Path()
     threads: Annotated[
-        int, typer.Option(help="The number of compute threads. 0 uses one per core.")
+        int, typer.Option(metavar="N", help="The number of compute threads. 0 uses one per core.")
     ] = 0
     allow: Annotated[
         list[str] | None,
@@ -153,7 +153,8 @@ def join(
     ] = None,
     key: KeyOption = None,
     name: Annotated[
-        str | None, typer.Option(help="The name of this agent. Defaults to the host name.")
+        str | None,
+        typer.Option(metavar="NAME", help="The name of this agent. Defaults to the host name."),
     ] = None,
     options: LendOptions = LendOptions(),
     beside: Annotated[str, typer.Option(metavar="PID@DUTY", hidden=True)] = "0@1",

@@ -39,14 +39,19 @@ class ChatOptions(SplitOptions):
     ] = ""
     temperature: Annotated[
         float,
-        typer.Option(min=0.0, help="The sampling temperature. 0 chooses the most likely tokens."),
+        typer.Option(
+            metavar="T", min=0.0, help="The sampling temperature. 0 chooses the most likely tokens."
+        ),
     ] = 0.0
     max_tokens: Annotated[
         int | None,
-        typer.Option(min=1, help=f"The maximum length of a response. Defaults to {MAX_TOKENS}."),
+        typer.Option(
+            metavar="N", min=1, help=f"The maximum length of a response. Defaults to {MAX_TOKENS}."
+        ),
     ] = None
     seed: Annotated[
-        int | None, typer.Option(min=0, help="The random seed, which makes sampling repeatable.")
+        int | None,
+        typer.Option(metavar="N", min=0, help="The random seed, which makes sampling repeatable."),
     ] = None
 
 

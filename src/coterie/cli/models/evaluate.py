@@ -36,7 +36,9 @@ class EvaluateOptions(ModelOptions):
             "column, or else to `label`.",
         ),
     ] = ""
-    episodes: Annotated[int, typer.Option(min=1, help="The number of episodes to play.")] = 100
+    episodes: Annotated[
+        int, typer.Option(metavar="N", min=1, help="The number of episodes to play.")
+    ] = 100
     render: Annotated[
         Path | None,
         typer.Option(
@@ -45,7 +47,9 @@ class EvaluateOptions(ModelOptions):
             "and the environment's rendering library.",
         ),
     ] = None
-    seed: Annotated[int, typer.Option(min=0, help="The random seed of the episodes.")] = 0
+    seed: Annotated[
+        int, typer.Option(metavar="N", min=0, help="The random seed of the episodes.")
+    ] = 0
     task: Annotated[
         str,
         typer.Option(

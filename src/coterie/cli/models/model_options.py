@@ -49,8 +49,9 @@ class ModelOptions:
     device: Annotated[
         str,
         typer.Option(
+            metavar="DEVICE",
             help="The device to compute on, such as `cpu`, `mps` or `cuda:0`. Defaults to a GPU if "
-            "there is one."
+            "there is one.",
         ),
     ] = ""
     use: Annotated[

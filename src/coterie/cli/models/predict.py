@@ -150,7 +150,9 @@ class ExportFormat(StrEnum):
 @expand_options(ModelOptions)
 def export(
     source: Source,
-    to: Annotated[ExportFormat, typer.Option(help="The format to export to.")],
+    to: Annotated[
+        ExportFormat, typer.Option(metavar="|".join(ExportFormat), help="The format to export to.")
+    ],
     options: ModelOptions = ModelOptions(),
     out: OutPath = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,

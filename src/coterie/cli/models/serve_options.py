@@ -107,16 +107,23 @@ class ServeOptions(SplitOptions):
     """The options of `coterie serve`."""
 
     port: Annotated[
-        int, typer.Option(min=0, max=65535, help="The port to listen on. 0 picks a free port.")
+        int,
+        typer.Option(
+            metavar="PORT", min=0, max=65535, help="The port to listen on. 0 picks a free port."
+        ),
     ] = 8080
     host: Annotated[
         str,
         typer.Option(
-            help="The address to listen on. If other machines can reach it, clients need a token."
+            metavar="HOST",
+            help="The address to listen on. If other machines can reach it, clients need a token.",
         ),
     ] = "127.0.0.1"
     name: Annotated[
-        str, typer.Option(help="The model's name in URLs. Defaults to the name of the run.")
+        str,
+        typer.Option(
+            metavar="NAME", help="The model's name in URLs. Defaults to the name of the run."
+        ),
     ] = ""
     token_file: Annotated[
         Path | None,
@@ -129,11 +136,13 @@ class ServeOptions(SplitOptions):
     tls_cert: TlsCert = None
     tls_key: TlsKey = None
     max_batch: Annotated[
-        int, typer.Option(min=1, help="The maximum number of samples in one forward pass.")
+        int,
+        typer.Option(metavar="N", min=1, help="The maximum number of samples in one forward pass."),
     ] = 64
     max_body_mb: Annotated[
         int,
         typer.Option(
+            metavar="N",
             min=1,
             help="The maximum size of a request in megabytes. Larger requests get status 413.",
         ),
@@ -141,6 +150,7 @@ class ServeOptions(SplitOptions):
     max_wait_s: Annotated[
         float,
         typer.Option(
+            metavar="SECONDS",
             min=0.0,
             help="New requests get status 503 while more than this many seconds of work are "
             "queued.",

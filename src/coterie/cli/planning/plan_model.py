@@ -18,7 +18,7 @@ DEFAULT_BATCH, EXAMPLE_TOKENS, CONTEXT_TOKENS = 8, 256, 1024
 
 
 def _option(text: str, *names: str, **settings: Any) -> Any:
-    return typer.Option(*names, help=text, rich_help_panel="Language models", **settings)
+    return typer.Option(*names, help=text, **settings)
 
 
 def _count(text: str) -> Any:

@@ -39,8 +39,9 @@ class DataOptions:
     objective: Annotated[
         Objective | None,
         typer.Option(
+            metavar="|".join(Objective),
             help="Whether the label of a table is a class or a number. By default, text and a few "
-            "distinct whole numbers are classes."
+            "distinct whole numbers are classes.",
         ),
     ] = None
     model: Annotated[

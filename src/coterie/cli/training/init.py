@@ -59,8 +59,9 @@ def init(
     kind: Annotated[
         InitKind,
         typer.Option(
+            metavar="|".join(InitKind),
             help="The kind of task. For reinforcement learning, `--task` names a Gymnasium "
-            "environment or MODULE:CLASS, and defaults to CartPole."
+            "environment or MODULE:CLASS, and defaults to CartPole.",
         ),
     ] = (InitKind.SUPERVISED),
     overrides: Overrides = None,

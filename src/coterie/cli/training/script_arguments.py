@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from typer.core import TyperCommand
+
+from coterie.cli.help_screen import Command
 
 # Earlier releases did not have these options, and therefore passed them to the script.
 LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"}).union(
@@ -17,7 +18,7 @@ LEFT_TO_SCRIPT = frozenset({"--epochs", "--exact", "--memory", "--ranks"}).union
 COMMON_IN_SCRIPTS = frozenset({"--epochs", "--seed"})  # Libraries often define these for them.
 
 
-class UpCommand(TyperCommand):
+class UpCommand(Command):
     """Leaves some options that follow a script to that script, and warns about unclear ones."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -84,6 +84,7 @@ class LearnOptions(MachineOptions):
     agents: Annotated[
         int | None,
         typer.Option(
+            metavar="N",
             min=0,
             help="The number of agents to start on this machine. Defaults to the job's number, "
             "or one per GPU.",
@@ -100,8 +101,9 @@ class LearnOptions(MachineOptions):
     strategy: Annotated[
         str | None,
         typer.Option(
+            metavar="STRATEGY",
             help="How agents synchronise: `auto`, a recipe such as `all-reduce` or "
-            "`diloco(32)`, or a chain of transforms."
+            "`diloco(32)`, or a chain of transforms.",
         ),
     ] = None
     exact: Annotated[
@@ -112,10 +114,12 @@ class LearnOptions(MachineOptions):
             "or compression.",
         ),
     ] = False
-    name: Annotated[str | None, typer.Option(help="The name of the run.")] = None
+    name: Annotated[str | None, typer.Option(metavar="NAME", help="The name of the run.")] = None
     seed: Annotated[
         int | None,
-        typer.Option(help="The random seed for the initial weights and the order of samples."),
+        typer.Option(
+            metavar="N", help="The random seed for the initial weights and the order of samples."
+        ),
     ] = None
     dashboard: WithDashboard = False
     memory: Memory = None

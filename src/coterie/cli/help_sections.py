@@ -1,0 +1,101 @@
+"""Groups the commands and options in the help, with the everyday ones first."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+# The commands of each section of `coterie --help`, in the order in which they are listed.
+COMMANDS_BY_SECTION = {
+    "Train": ("demo", "init", "train", "finetune", "run", "examples"),
+    "Use a trained model": ("predict", "chat", "serve", "export", "evaluate"),
+    "Inspect runs": (
+        "runs",
+        "dashboard",
+        "top",
+        "logs",
+        "plot",
+        "explain",
+        "track",
+        "audit",
+        "graph",
+    ),
+    "Train on several machines": ("up", "join", "pairings", "federate", "doctor", "cache"),
+    "Plan a cluster": ("plan", "simulate", "place"),
+    "Deploy and configure": ("deploy", "keys", "health", "schema"),
+}
+SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for name in names}
+
+EVERYDAY, OTHERS = "Options", "More options"
+_TRAINING = {
+    "Several agents": "agents strategy exact ranks script-mode stages memory speeds",
+    "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
+    "Resuming": "resume resume-from continue",
+}
+_LOADING = {"Loading the model": "step device model use"}
+_LARGE = {"Large models": "agents memory stages bits"}
+_OUTPUT = {"Output": "dashboard runs json plain help"}
+
+# An option is in the first section that names it. Commands with few options have one section.
+OPTION_SECTIONS = {
+    "train": {
+        EVERYDAY: "epochs agents invite resume name set seed",
+        "Tables and images": "label ignore objective model",
+        **_TRAINING,
+    },
+    "finetune": {
+        EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
+        "Training": "steps batch lr max-length validation seed trust-remote-code set",
+        **_TRAINING,
+    },
+    "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
+    "up": {EVERYDAY: "wait listen ship agents resume name epochs seed set", **_TRAINING},
+    "federate": {EVERYDAY: "simulate invite resume set", **_TRAINING},
+    "join": {
+        EVERYDAY: "at key accept-code name stay wait",
+        "This machine": "memory threads root allow",
+        "Federated learning": "data yes edge",
+    },
+    "init": {EVERYDAY: "kind task set schema", "Tables and images": "label ignore objective model"},
+    "predict": {EVERYDAY: "out id", **_LOADING},
+    "export": {EVERYDAY: "to out merge", **_LOADING},
+    "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
+    "chat": {EVERYDAY: "system temperature max-tokens seed", **_LOADING, **_LARGE},
+    "serve": {
+        EVERYDAY: "port host name replicas invite wait",
+        **_LOADING,
+        **_LARGE,
+        "Security": "token-file tls-cert tls-key",
+        "Limits": "max-batch max-body-mb max-wait-s",
+        "Other machines": "listen ship engine ray-address",
+    },
+    "plan": {
+        EVERYDAY: "cluster measure serve budget epsilon set",
+        "Language models": "model agents memory stages bits full batch tokens",
+    },
+    "deploy kubernetes": {
+        EVERYDAY: "out agents gpu serve name namespace using set force",
+        "Resources": "memory cpus storage-class shared-volume",
+        "Code and data": "image pull-secret code data store-secret",
+        "Serving": "replicas max-replicas scale-on-requests weights step model use",
+        "KubeRay and KubeEdge": "keep-cluster address guest-data",
+    },
+    "deploy slurm": {
+        EVERYDAY: "nodes gpus minutes out set force",
+        "Resources": "memory cpus sbatch",
+    },
+}
+
+
+def group_options(command: str, options: Sequence[str]) -> dict[str, list[str]]:
+    """Return a command's options by section, in the order in which the help lists them.
+
+    >>> group_options("predict", ["--step", "--json", "--out"])
+    {'Options': ['--out'], 'Loading the model': ['--step'], 'Output': ['--json']}
+    """
+    if command not in OPTION_SECTIONS:
+        return {EVERYDAY: [*options]}
+    sections, others = {}, [*options]
+    for title, names in {**OPTION_SECTIONS[command], **_OUTPUT}.items():
+        sections[title] = [f"--{name}" for name in names.split() if f"--{name}" in others]
+        others = [option for option in others if option not in sections[title]]
+    return {title: found for title, found in {**sections, OTHERS: others}.items() if found}
