@@ -17,8 +17,9 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.data.pretrained.weights_files import LocalFile, TensorFiles, TensorPlace
+from coterie.data.pretrained.weights_files import TensorFiles, TensorPlace
 from coterie.errors import CheckpointError
+from coterie.machine.byte_ranges import LocalFile
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
 from coterie.training.optimizer_state import COUNTS
@@ -101,7 +102,7 @@ class ShardedState:
     def _append(self, tensor: Tensor) -> TensorPlace:
         assert self._spool is not None, "an opened checkpoint cannot be changed"
         try:
-            return self._spool.append(tensor)
+            return TensorPlace.append(self._spool, tensor)
         except OSError as error:
             raise _disk_error(error) from error
 

@@ -15,10 +15,11 @@ from typing import Any, BinaryIO
 
 from coterie.data.pretrained.model_cache import DISK_REMEDY, LAYERS, cache_folder, mark_used
 from coterie.data.pretrained.received_models import has_joined_run
-from coterie.data.pretrained.weights_files import LocalFile, TensorInfo, TensorPlace
+from coterie.data.pretrained.weights_files import TensorInfo, TensorPlace
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import JobError
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.byte_ranges import LocalFile
 
 REQUEST_BYTES = 32 << 20
 ABANDONED_AFTER_S = 3600.0

@@ -5,13 +5,8 @@ The safetensors library maps whole files, and mapped pages count towards a proce
 
 from __future__ import annotations
 
-import io
 import json
 import math
-import os
-import tempfile
-import threading
-import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -22,6 +17,7 @@ import torch
 from torch import Tensor
 
 from coterie.errors import CheckpointError
+from coterie.machine.byte_ranges import ByteSource, LocalFile
 
 BLOCK_BYTES = 4 << 20
 MAX_HEADER_BYTES = 100_000_000  # the limit of the format
@@ -65,58 +61,18 @@ class StoredTensors(Protocol):
         """Return a copy of a tensor, or of consecutive rows of it, on the CPU."""
 
 
-class ByteSource(Protocol):
-    """Bytes that can be read at any position."""
-
-    def read_into(self, start: int, buffer: memoryview) -> None:
-        """Fill the buffer with the bytes from `start` on."""
-
-
-class LocalFile:
-    """An open file that threads can share. It stays readable when its path is replaced."""
-
-    def __init__(self, file: io.BufferedIOBase, name: str) -> None:
-        self._file, self._name, self._lock = file, name, threading.Lock()
-        self._modified_ns = None if file.writable() else os.fstat(file.fileno()).st_mtime_ns
-        weakref.finalize(self, file.close)
-
-    def __str__(self) -> str:
-        return self._name
-
-    @classmethod
-    def open(cls, path: Path) -> LocalFile:
-        """Open a file for reading."""
-        return cls(path.open("rb"), str(path))
-
-    @classmethod
-    def temporary(cls, folder: Path) -> LocalFile:
-        """Create an unnamed file on the disk of `folder`, which is deleted with this object."""
-        return cls(tempfile.TemporaryFile(dir=folder), f"A temporary file in {folder}")
-
-    def read_into(self, start: int, buffer: memoryview) -> None:
-        """Fill the buffer with the bytes from `start` on."""
-        with self._lock:
-            self._file.seek(start)
-            if self._file.readinto(buffer) != len(buffer):
-                raise CheckpointError(f"{self} is truncated. Copy or download it again.")
-        if self._modified_ns not in (None, os.fstat(self._file.fileno()).st_mtime_ns):
-            raise CheckpointError(f"{self} has changed while it was in use. Run the command again.")
-
-    def append(self, tensor: Tensor) -> TensorPlace:
-        """Write a tensor at the end of the file."""
-        with self._lock:
-            start = self._file.seek(0, io.SEEK_END)
-            self._file.write(bytes_of(tensor))
-            self._file.flush()
-        return TensorPlace(TensorInfo(tensor.dtype, tuple(tensor.shape)), self, start)
-
-
 class TensorPlace(NamedTuple):
     """The position of a tensor's values in a file."""
 
     info: TensorInfo
     file: ByteSource
     start: int
+
+    @classmethod
+    def append(cls, file: LocalFile, tensor: Tensor) -> TensorPlace:
+        """Write a tensor at the end of a file."""
+        info = TensorInfo(tensor.dtype, tuple(tensor.shape))
+        return cls(info, file, file.append(bytes_of(tensor)))
 
     def read(self, rows: slice | None = None) -> Tensor:
         """Return a copy of the tensor, or of consecutive rows of it."""

@@ -10,8 +10,8 @@ from http import HTTPStatus
 from pathlib import Path
 
 from coterie.data.pretrained.loading import pretrained_errors
-from coterie.data.pretrained.weights_files import LocalFile
 from coterie.errors import JobError, quoted
+from coterie.machine.byte_ranges import LocalFile
 
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 MAX_TRIES = 3
