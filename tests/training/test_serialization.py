@@ -280,7 +280,7 @@ def test_a_nested_tensor_is_refused() -> None:
 
 
 def test_more_structure_than_safetensors_reads_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serialization, "_MAX_HEADER_BYTES", 1000)
+    monkeypatch.setattr(serialization, "MAX_HEADER_BYTES", 1000)
     assert there_and_back(list(range(100)))
     with pytest.raises(CheckpointError, match="Store long lists of numbers as tensors"):
         pack_state(list(range(1000)))

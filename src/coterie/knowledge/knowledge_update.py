@@ -18,6 +18,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from coterie.errors import CoterieError, KnowledgeUpdateError
+from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.types import StepContext
 
 MAX_NAME_LEN = 200
@@ -146,8 +147,7 @@ class KnowledgeUpdate:
         door.check_size(len(data))
         try:
             arrays = load(data)
-            header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-            metadata = json.loads(header["__metadata__"][_METADATA_KEY])
+            metadata = json.loads(Header.read(data).metadata[_METADATA_KEY])
             if metadata.get("packing"):
                 arrays = _unpack_arrays(arrays, metadata, packings, door)
             update = cls(

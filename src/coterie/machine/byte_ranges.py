@@ -7,8 +7,9 @@ import os
 import tempfile
 import threading
 import weakref
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from coterie.errors import CheckpointError
 
@@ -30,6 +31,11 @@ class LocalFile:
 
     def __str__(self) -> str:
         return self._name
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the file."""
+        return os.fstat(self._file.fileno()).st_size
 
     @classmethod
     def open(cls, path: Path) -> LocalFile:
@@ -57,3 +63,53 @@ class LocalFile:
             self._file.write(data)
             self._file.flush()
         return start
+
+
+class ByteRange(NamedTuple):
+    """Consecutive bytes of a source, of a file that is opened for each read, or of memory."""
+
+    source: ByteSource | Path | bytes
+    start: int
+    num_bytes: int
+
+    @classmethod
+    def of(cls, source: LocalFile | bytes) -> ByteRange:
+        """Return the range that covers a whole source."""
+        return cls(source, 0, len(source) if isinstance(source, bytes) else source.num_bytes)
+
+    def read(self) -> bytes:
+        """Return the bytes. A path or memory that ends early gives fewer than `num_bytes`."""
+        if isinstance(self.source, bytes):
+            return self.source[self.start : self.start + self.num_bytes]
+        if isinstance(self.source, Path):
+            with self.source.open("rb") as file:
+                file.seek(self.start)
+                return file.read(self.num_bytes)
+        self.source.read_into(self.start, buffer := memoryview(bytearray(self.num_bytes)))
+        return bytes(buffer)
+
+
+def read_ranges(ranges: Iterable[ByteRange]) -> bytes:
+    """Return the concatenated bytes of several ranges."""
+    return b"".join(each.read() for each in ranges)
+
+
+def split_ranges(ranges: Iterable[ByteRange], block_bytes: int) -> list[list[ByteRange]]:
+    """Divide concatenated ranges into blocks, of which only the last one may be shorter.
+
+    >>> ranges = map(ByteRange.of, [b"a", b"", b"bcdef", b"g"])
+    >>> [read_ranges(block) for block in split_ranges(ranges, 3)]
+    [b'abc', b'def', b'g']
+    """
+    blocks: list[list[ByteRange]] = []
+    free_bytes = 0
+    for each in ranges:
+        start, stop = each.start, each.start + each.num_bytes
+        while start < stop:
+            if not free_bytes:
+                blocks.append([])
+                free_bytes = block_bytes
+            num_bytes = min(free_bytes, stop - start)
+            blocks[-1].append(ByteRange(each.source, start, num_bytes))
+            start, free_bytes = start + num_bytes, free_bytes - num_bytes
+    return blocks

@@ -21,7 +21,6 @@ from torch import Tensor
 
 from coterie.data.pretrained.weights_files import (
     DTYPE_NAMES,
-    METADATA_KEY,
     TensorFiles,
     TensorInfo,
     file_header,
@@ -30,11 +29,11 @@ from coterie.data.pretrained.weights_files import (
     bytes_of as bytes_of,
 )
 from coterie.errors import CheckpointError
+from coterie.runs.checkpoints.safetensors_header import MAX_HEADER_BYTES, METADATA_KEY, Header
 
 TreePath = tuple[str, ...]  # the keys and indices that lead to a value
 
 _STRUCTURE = "coterie.structure"
-_MAX_HEADER_BYTES = 100_000_000  # safetensors writes longer headers, and then cannot read them
 
 
 @dataclass(frozen=True)
@@ -94,10 +93,10 @@ def state_parts(tree: object) -> list[memoryview]:
             "store it as a tensor."
         ) from error
     head, *rest = tensor_parts(tensors, {_STRUCTURE: structure})
-    if len(head) - 8 > _MAX_HEADER_BYTES:
+    if len(head) - 8 > MAX_HEADER_BYTES:  # safetensors would write it, but could not read it
         raise CheckpointError(
             f"The state has {len(head) - 8:,} bytes of plain values, but the limit is "
-            f"{_MAX_HEADER_BYTES:,}. Store long lists of numbers as tensors."
+            f"{MAX_HEADER_BYTES:,}. Store long lists of numbers as tensors."
         )
     return [head, *rest]
 
@@ -148,8 +147,7 @@ def unpack_state(data: bytes) -> Any:
     """
     try:
         tensors = load(data)
-        header = json.loads(data[8 : 8 + _header_bytes(data)])
-        structure = header.get(METADATA_KEY, {}).get(_STRUCTURE)
+        structure = Header.read(data).metadata.get(_STRUCTURE)
         if structure is not None:
             return _rebuild(json.loads(structure), tensors)
     except (SafetensorError, LookupError, ValueError, TypeError, RuntimeError) as error:
@@ -167,10 +165,6 @@ def open_state(path: Path) -> Any:
     """Read a file that holds the result of `pack_state`, with a `TensorPlace` for each tensor."""
     file = TensorFiles.open([path])
     return _rebuild(json.loads(file.metadata[_STRUCTURE]), file.places)
-
-
-def _header_bytes(packed: bytes) -> int:
-    return int.from_bytes(packed[:8], "little")
 
 
 def _describe(value: object, path: TreePath, tensors: Stored) -> Any:

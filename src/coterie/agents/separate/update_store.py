@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from coterie.agents.runtime import effects
 from coterie.errors import JoinError, KnowledgeUpdateError
 from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
+from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.transport.control.messages import SERVER, Goodbye, Hello, Stop, WhoAreYou
 from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay_mailbox import Mailbox
@@ -162,8 +163,7 @@ def topic_of(data: bytes) -> tuple[str, str] | None:
     >>> topic_of(b"no update")
     """
     try:
-        head = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
-        metadata = json.loads(head["__metadata__"]["lesson"])
+        metadata = json.loads(Header.read(data).metadata["lesson"])
         return str(metadata["teacher"]), str(metadata["currency"])
     except (ValueError, LookupError, TypeError):
         return None

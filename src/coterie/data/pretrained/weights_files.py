@@ -5,7 +5,6 @@ The safetensors library maps whole files, and mapped pages count towards a proce
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -16,12 +15,10 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from coterie.errors import CheckpointError
 from coterie.machine.byte_ranges import ByteSource, LocalFile
+from coterie.runs.checkpoints.safetensors_header import Header, encode_header, header_errors
 
 BLOCK_BYTES = 4 << 20
-MAX_HEADER_BYTES = 100_000_000  # the limit of the format
-METADATA_KEY = "__metadata__"
 DTYPES = {
     "BOOL": torch.bool,
     "U8": torch.uint8,
@@ -118,27 +115,16 @@ class TensorFiles:
     @classmethod
     def parse(cls, file: ByteSource) -> TensorFiles:
         """Read the header of a safetensors file. Raise CheckpointError if it is invalid."""
-        file.read_into(0, length := memoryview(bytearray(8)))
-        try:
-            if not 0 < (header_bytes := int.from_bytes(length, "little")) <= MAX_HEADER_BYTES:
-                raise ValueError("it has no header")
-            file.read_into(8, header := memoryview(bytearray(header_bytes)))
-            entries, places = json.loads(bytes(header)), {}
-            metadata = dict(entries.pop(METADATA_KEY, None) or {})
-            for name, entry in entries.items():
-                if entry["dtype"] not in DTYPES:
-                    raise ValueError(f"{name} has the unsupported type {entry['dtype']}")
-                info = TensorInfo(DTYPES[entry["dtype"]], tuple(map(int, entry["shape"])))
-                start, stop = map(int, entry["data_offsets"])
-                if min((start, *info.shape)) < 0 or stop - start != info.num_bytes:
+        with header_errors(file):
+            header, places = Header.read(file), {}
+            for name, (dtype, shape, values) in header.tensors.items():
+                if dtype not in DTYPES:
+                    raise ValueError(f"{name} has the unsupported type {dtype}")
+                info = TensorInfo(DTYPES[dtype], shape)
+                if values.num_bytes != info.num_bytes:
                     raise ValueError(f"the size of {name} does not match its shape")
-                places[name] = TensorPlace(info, file, 8 + header_bytes + start)
-        except (ValueError, LookupError, TypeError, AttributeError) as error:
-            raise CheckpointError(
-                f"{file} cannot be read as a safetensors file ({error!s:.200}). Use an undamaged "
-                "file with weights of 16 or 32 bits."
-            ) from error
-        return cls(places, metadata)
+                places[name] = TensorPlace(info, file, values.start)
+        return cls(places, header.metadata)
 
     @cached_property
     def index(self) -> Mapping[str, TensorInfo]:
@@ -169,14 +155,8 @@ def file_header(
     Wide types come first, so that every tensor is aligned.
     """
     names = sorted(index, key=lambda name: (-index[name].dtype.itemsize, name))
-    entries: dict[str, object] = {METADATA_KEY: dict(metadata)} if metadata else {}
-    stop = 0
-    for name in names:
-        (dtype, shape), start, stop = index[name], stop, stop + index[name].num_bytes
-        entries[name] = {"dtype": DTYPE_NAMES[dtype], "shape": shape, "data_offsets": [start, stop]}
-    header = json.dumps(entries, separators=(",", ":")).encode()
-    header += b" " * (-len(header) % 8)
-    return len(header).to_bytes(8, "little") + header, names
+    sizes = {n: (DTYPE_NAMES[index[n].dtype], index[n].shape, index[n].num_bytes) for n in names}
+    return encode_header(sizes, metadata), names
 
 
 def bytes_of(values: Tensor) -> memoryview:

@@ -7,13 +7,13 @@ with that digest needs only the rest of the file.
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
-_METADATA = "__metadata__"
+from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry, values_start
+
 _FROZEN_KEY = "coterie.frozen"
 
 
@@ -43,26 +43,16 @@ def _read_if_frozen(file: _InBlocks) -> bytes:
     blocks, head = file.blocks(), bytearray()
     for block in blocks:
         head += block
-        if len(head) >= 8 + int.from_bytes(head[:8], "little"):
+        if len(head) >= values_start(head):
             break
     return b"".join([head, *blocks]) if _FROZEN_KEY.encode() in head else b""
-
-
-class _Tensor(NamedTuple):
-    dtype: str
-    shape: list[int]
-    values: memoryview
-
-    @property
-    def item_bytes(self) -> int:
-        return len(self.values) // max(1, math.prod(self.shape))
 
 
 @dataclass(frozen=True)
 class WeightsFile:
     """The tensors of a safetensors file, as views of its bytes."""
 
-    tensors: Mapping[str, _Tensor]
+    tensors: Mapping[str, TensorEntry]
     metadata: Mapping[str, str]
     frozen: Frozen
 
@@ -76,19 +66,11 @@ class WeightsFile:
         if data is None or isinstance(data, WeightsFile):
             return data
         data = data if isinstance(data, bytes) else _read_if_frozen(data)
-        start = 8 + int.from_bytes(data[:8], "little")
         try:
-            entries = json.loads(data[8:start])
-            metadata, values = entries.pop(_METADATA), memoryview(data)[start:]
-            names, digest = json.loads(metadata[_FROZEN_KEY])
-            tensors = {
-                name: _Tensor(
-                    e["dtype"], [*map(int, e["shape"])], values[slice(*e["data_offsets"])]
-                )
-                for name, e in entries.items()
-            }
-            return cls(tensors, metadata, Frozen(tuple(map(str, names)), str(digest)))
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError, OverflowError):
+            header = Header.read(data)
+            names, digest = json.loads(header.metadata[_FROZEN_KEY])
+            return cls(header.tensors, header.metadata, Frozen(tuple(map(str, names)), str(digest)))
+        except (ValueError, LookupError, TypeError, RecursionError):
             return None
 
     @property
@@ -115,14 +97,7 @@ class WeightsFile:
 
     @cached_property
     def _parts(self) -> list[memoryview]:
-        """The header and all values. Wide types come first, so that each is aligned."""
-        ordered = sorted(self.tensors.items(), key=lambda item: (-item[1].item_bytes, item[0]))
-        entries: dict[str, object] = {_METADATA: self.metadata}
-        stop = 0
-        for name, (dtype, shape, values) in ordered:
-            start, stop = stop, stop + len(values)
-            entries[name] = {"dtype": dtype, "shape": shape, "data_offsets": [start, stop]}
-        head = json.dumps(entries, separators=(",", ":")).encode()
-        head += b" " * (-len(head) % 8)
-        header = memoryview(len(head).to_bytes(8, "little") + head)
-        return [header, *(tensor.values for _, tensor in ordered)]
+        return [
+            memoryview(cast(bytes, data))[start : start + num_bytes]
+            for data, start, num_bytes in Header(self.tensors, self.metadata).ranges()
+        ]
