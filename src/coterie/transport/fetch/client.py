@@ -80,18 +80,21 @@ class FetchClient(Endpoint):
         """
         header = Header(kind="request", number=next(self._numbers), service=service)
         request = self._requests[header.number] = _Request(header, body, Future(), wait_s)
-        self._call_soon(self._send_requests)
+        self._call_soon(lambda: self._send(request))
         if self._is_closed:
             self._on_close()
         return request.response
 
     def _send_requests(self) -> None:
         for request in list(self._requests.values()):
-            if self._is_connected and not request.is_sent:
-                request.is_sent = True
-                frames = to_frames(request.header, request.body)
-                with suppress(zmq.Again):
-                    self._socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+            self._send(request)
+
+    def _send(self, request: _Request) -> None:
+        if self._is_connected and not request.is_sent:
+            request.is_sent = True
+            frames = to_frames(request.header, request.body)
+            with suppress(zmq.Again):
+                self._socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
 
     def _on_handshake(self) -> None:
         result = self._handshakes.read()

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from coterie.errors import JobError
 from coterie.machine.atomic_file import replace_file
+from coterie.machine.byte_ranges import ByteRange
 from coterie.transport.fetch.endpoint import FetchError
 from coterie.transport.fetch.files import (
     BLOCK_BYTES,
@@ -25,11 +26,11 @@ from coterie.transport.fetch.files import (
     block_hash,
     describe,
     link_or_copy,
-    read_block,
 )
 from coterie.transport.fetch.progress import TransferProgress, check_free_space
 
-MAX_OPEN_REQUESTS = 16
+# The open requests bound the memory of both machines. Many small files share one round trip.
+MAX_OPEN_BYTES, MAX_OPEN_REQUESTS = 16 << 20, 1024
 PARTIAL_FOLDER = ".partial"
 
 
@@ -60,9 +61,15 @@ class Download:
             blocks = [block for name in names for block in self._prepare(name, listing[name])]
             num_bytes = sum(block.num_bytes for block in blocks)
             check_free_space(self.folder, num_bytes, self.what, self.disk_remedy)
-            self._receive(blocks)
+            num_missing = Counter(block.name for block in blocks)
             for name in names:
-                self._finish(name, listing[name])
+                if not num_missing[name]:
+                    self._finish(name, listing[name])
+            for block, data in self._read(blocks):
+                self._write(block, data)
+                num_missing[block.name] -= 1
+                if not num_missing[block.name]:
+                    self._finish(block.name, listing[block.name])
             shutil.rmtree(self.folder / PARTIAL_FOLDER)
         except OSError as error:
             raise JobError(
@@ -90,18 +97,20 @@ class Download:
             if (number, sha256) not in present
         ]
 
-    def _receive(self, blocks: Sequence[_Block]) -> None:
+    def _read(self, blocks: Sequence[_Block]) -> Iterator[tuple[_Block, bytes]]:
         for block in blocks:
-            if block.local_file:
-                self._write(block, read_block(block.local_file, block.number, block.num_bytes))
+            if path := block.local_file:
+                yield block, ByteRange(path, block.number * BLOCK_BYTES, block.num_bytes).read()
         remote = [block for block in blocks if not block.local_file]
         num_bytes = sum(block.num_bytes for block in remote)
         progress = TransferProgress(self.what, num_bytes) if self.shows_progress else None
-        responses = deque[Future[bytes]]()
-        for position, block in enumerate(remote):
-            for later in remote[position + len(responses) : position + MAX_OPEN_REQUESTS]:
-                responses.append(self.request_block(later.sha256.encode()))
-            self._write(block, responses.popleft().result())
+        waiting, responses, open_bytes = deque(remote), deque[Future[bytes]](), 0
+        for block in remote:
+            while waiting and open_bytes < MAX_OPEN_BYTES and len(responses) < MAX_OPEN_REQUESTS:
+                open_bytes += waiting[0].num_bytes
+                responses.append(self.request_block(waiting.popleft().sha256.encode()))
+            yield block, responses.popleft().result()
+            open_bytes -= block.num_bytes
             if progress:
                 progress.add(block.num_bytes)
 

@@ -1,6 +1,7 @@
 """Lists files by the hashes of their blocks, and serves the blocks of listed files.
 
-A request names a hash and never a path, so it cannot reach a file that was not listed.
+A listed file is a file on the disk, or is composed of byte ranges, such as some tensors of a model.
+A request names a hash and never a path or a position, so it can only reach listed bytes.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ import functools
 import hashlib
 import os
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, NonNegativeInt, model_validator
 
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.byte_ranges import ByteRange, read_ranges, split_ranges
 from coterie.transport.fetch.endpoint import FetchError
 
 BLOCK_BYTES = 1 << 20
@@ -67,13 +69,6 @@ def block_hash(block: bytes | bytearray | memoryview) -> str:
     return hashlib.sha256(block).hexdigest()
 
 
-def read_block(path: Path, index: int, num_bytes: int) -> bytes:
-    """Read one block of a file."""
-    with path.open("rb") as file:
-        file.seek(index * BLOCK_BYTES)
-        return file.read(num_bytes)
-
-
 def link_or_copy(source: Path, target: Path) -> None:
     """Create a hard link to a file, or copy it if the file system does not allow that."""
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -88,19 +83,26 @@ class BlockServer:
     """Responds to requests for the blocks of the files that it has listed."""
 
     def __init__(self) -> None:
-        self._places: dict[bytes, tuple[Path, int, int]] = {}
+        self._blocks: dict[bytes, list[ByteRange]] = {}
 
     def add(self, paths: Mapping[str, Path]) -> Listing:
         """Start serving files, and return their listing."""
         listing = {name: describe(path) for name, path in paths.items()}
         for name, info in listing.items():
-            for index, block in enumerate(info.blocks):
-                self._places[block.encode()] = paths[name], index, info.block_bytes(index)
+            blocks = split_ranges([ByteRange(paths[name], 0, info.num_bytes)], BLOCK_BYTES)
+            self._blocks.update(zip(map(str.encode, info.blocks), blocks, strict=True))
         return listing
+
+    def add_ranges(self, ranges: Sequence[ByteRange]) -> FileInfo:
+        """Start serving a file that consists of these ranges, and describe it."""
+        blocks = split_ranges(ranges, BLOCK_BYTES)
+        hashes = tuple(block_hash(read_ranges(block)) for block in blocks)
+        self._blocks.update(zip(map(str.encode, hashes), blocks, strict=True))
+        return FileInfo(num_bytes=sum(each.num_bytes for each in ranges), blocks=hashes)
 
     def respond(self, agent: str, block: bytes) -> bytes:
         """Return the block that has this hash."""
         try:
-            return read_block(*self._places[block])
+            return read_ranges(self._blocks[block])
         except (KeyError, OSError):
             raise FetchError("The run no longer has a requested file. Join again.") from None
