@@ -1,8 +1,7 @@
 """Compare Coterie's routing between unequal replicas with random routing and each replica alone.
 
 Two processes with 0.2 and 0.05 cores serve the same CNN. In the front process, 32 clients each send
-a
-new request as soon as they have a response. The arms take turns. Needs root.
+a new request as soon as they have a response. The arms take turns. Needs root.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import json
 import random
 import sys
 import time
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,9 +21,10 @@ import psutil
 from benchmarks.common.report import make_parser, print_table, ratio
 from coterie.machine.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
+from coterie.serving.replicas.keeper import open_replicas
 from coterie.serving.replicas.pool import ReplicaPool, Routing
-from coterie.serving.replicas.service import ReplicaService
 from coterie.serving.replicas.wire import Request, response_from_frames
+from coterie.stages.open_pool import PoolSettings
 
 CORES = {"replica-0": 0.2, "replica-1": 0.05}
 NUM_CLIENTS = 32
@@ -35,12 +36,13 @@ def replica(name: str) -> None:
     import torch
     from torch import nn
 
+    from coterie.launch.stage_agent import run_local_agent
     from coterie.runs.signature import InputTensor, Signature
     from coterie.serving.http.app import ServingApp
     from coterie.serving.inputs.made_up_inputs import find_outputs
     from coterie.serving.inputs.preprocessing import read_tensors
     from coterie.serving.models.torch_model import TorchModel
-    from coterie.serving.replicas.replica import run_child_replica
+    from coterie.serving.replicas.replica import Replica
 
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -52,7 +54,7 @@ def replica(name: str) -> None:
     signature = Signature(inputs=[InputTensor(name="input", datatype="FP32", shape=(1, 28, 28))])
     outputs = find_outputs(module, signature)
     model = TorchModel("cnn", "0", module, signature, read_tensors(signature), outputs)
-    run_child_replica(ServingApp(model), name)
+    run_local_agent(name, {"replica": partial(Replica, app=ServingApp(model))})
 
 
 class ArmRouting(Routing):
@@ -96,7 +98,7 @@ async def measure(num_turns: int, seconds: float) -> dict[str, list[tuple[float,
     command = [sys.executable, "-m", "benchmarks.serving.replicas", "--replica"]
     throttles = {name: CgroupThrottle(name, cores) for name, cores in CORES.items()}
     arms: dict[str, list[tuple[float, float]]] = {a: [] for a in (*CORES, "random", "routed")}
-    async with ReplicaService(command, len(CORES), lambda *_: None).open() as pool:
+    async with open_replicas(PoolSettings(list(CORES), command=command)) as pool:
         while len(pool.routing.loads) < len(CORES):
             await asyncio.sleep(0.1)
         for process in psutil.Process().children():

@@ -49,9 +49,7 @@ def join(job, tmp_path, monkeypatch):
     def join(offer, allowed=()):
         monkeypatch.setattr(process, "receive_welcome", lambda *_: Welcome(job=offer))
         key = CoordinatorKeys.make().join_key
-        settings = process.JoinSettings(
-            "127.0.0.1:1", key, root, allowed_modules=allowed, serve=pytest.fail
-        )
+        settings = process.JoinSettings("127.0.0.1:1", key, root, allowed_modules=allowed)
         return process.join_run("pi", settings, lambda seconds: 0.0)
 
     with FetchChannel() as channel:

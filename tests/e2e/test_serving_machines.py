@@ -38,6 +38,5 @@ def test_a_machine_that_joins_answers_with_the_newest_weights(desk, stages, own_
     server.send_signal(signal.SIGTERM)
     assert desk.finish(server).code == 0
     ended = desk.finish(helper)
-    owner = "server" if stages == 1 else "coordinator"  # A stage can also belong to a run.
-    assert (ended.code, ended.out.splitlines()[-1]) == (0, f"the {owner} has ended")
+    assert (ended.code, ended.out.splitlines()[-1]) == (0, "the server has ended")
     assert not desk.await_empty()

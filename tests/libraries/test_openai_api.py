@@ -25,10 +25,9 @@ from coterie.serving.http.body import BodyReader
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.replicas.joined import open_sent
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.replica import respond
+from coterie.serving.replicas.replica import open_sent, respond
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import CallAnswerer, CallServer, send_part

@@ -8,9 +8,9 @@ import torch
 from coterie.errors import JobError
 from coterie.machine.memory_limit import parse_size
 from coterie.stages import measure, worker
-from coterie.stages.measure import AgentReport, describe_machine
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed, in_process_agent
+from coterie.stages.reports import AgentReport, describe_machine
 from coterie.stages.wire import Message
 from coterie.stages.worker import command
 from coterie.transport.data.calls import CallLost

@@ -9,7 +9,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.stages import processes as replica_processes
-from coterie.stages.processes import ReplicaProcesses, share_machine
+from coterie.stages.processes import ReplicaCommand, ReplicaProcesses
 
 
 def run(monkeypatch, has_served, num_ends):
@@ -18,7 +18,9 @@ def run(monkeypatch, has_served, num_ends):
     reports = []
 
     async def keep():
-        commands = share_machine({"a": [sys.executable, "-S", "-c", "raise SystemExit(3)"]}, b"")
+        commands = {
+            "a": ReplicaCommand([sys.executable, "-S", "-c", "raise SystemExit(3)"], b"", {})
+        }
         processes = ReplicaProcesses(commands, lambda *r: reports.append(r), lambda: has_served)
         async with processes.running() as keeping:
             while len(reports) < num_ends and not keeping.done():

@@ -6,7 +6,7 @@ import atexit
 import json
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -81,7 +81,7 @@ from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
 
-SERVING = "serving"  # the kind of job with which a model server welcomes its replicas
+SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
 
 
 @dataclass(frozen=True)
@@ -95,9 +95,6 @@ class JoinSettings:
     accepts_code: bool = False  # whether to run the code that the run ships instead
     # The local modules that the run may name in addition to that code.
     allowed_modules: tuple[str, ...] = (EVERY_MODULE,)
-    # Serves requests if the run is a model server. It receives the offer, the code's folder,
-    # the key, the name and the forwarder's endpoint, and returns why it ended.
-    serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
     files: RunFiles | None = None
     command: JoinCommand | None = None  # with which the agent replaces its process
@@ -174,11 +171,8 @@ def _join_once(
         hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
         welcome = receive_welcome(client, hello, endpoint, timeout_s)
         print(f"joined the run at {endpoint} as {name}", flush=True)
-        if welcome.job.get("kind") == SERVING and settings.serve is not None:
-            run = welcome.model_copy(update={"job": welcome.job["run"]})
-            root = _accept(settings, run, client, is_training=bool(welcome.job.get("trains")))
-            client.close()  # the server knows this replica by its other connection
-            return _print_reason(settings.serve(welcome.job, root, key, name, forwarder)), False
+        if welcome.job.get("kind") == SERVING:
+            return _work_for_pool(name, key, settings, welcome, client)
         files = _receive_files(client, welcome.num_files)
         root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
         job = {**welcome.job, "root": str(root.resolve())}
@@ -194,6 +188,29 @@ def _join_once(
             transports.file_sender.close()
             transports.close()
         client.close()
+
+
+def _work_for_pool(
+    name: str, key: JoinKey, settings: JoinSettings, welcome: Welcome, client: ControlClient
+) -> tuple[str, bool]:
+    """Be a replica or a stage, and return why that ended and whether to join again."""
+    from coterie.launch.stage_agent import run_stage_agent
+    from coterie.stages.processes import AgentStart
+    from coterie.transport.data.calls import ServerLost
+
+    offer, is_training = welcome.job, bool(welcome.job.get("trains"))
+    root = _accept(settings, welcome.model_copy(update={"job": offer["run"]}), client, is_training)
+    client.close()  # The pool knows this agent by its other connection.
+    start = AgentStart(offer, key, root, settings.endpoint, forwarder=settings.endpoint)
+    try:
+        should_rejoin = run_stage_agent(name, start)
+    except ServerLost as error:
+        raise AgentFailed(str(error)) from None
+    owner = "coordinator" if is_training else "server"
+    reason = _print_reason(f"the {owner} has {'restarted' if should_rejoin else 'ended'}")
+    if should_rejoin:  # A new process holds neither the earlier code nor its memory.
+        _restart(settings, welcome, root)
+    return reason, should_rejoin
 
 
 def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:

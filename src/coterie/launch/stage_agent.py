@@ -1,25 +1,31 @@
-"""The process of an agent that holds a shard, which a coordinator starts or `coterie join` runs."""
+"""The process of a replica or a stage, whether its pool has started it or it has joined."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import pkgutil
 import sys
-from collections.abc import Mapping
+from contextlib import closing
 from functools import partial
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED
 from coterie.machine.event_loop import run_with_sockets
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_import import import_torch
-from coterie.stages.processes import read_parent
-from coterie.transport.control.keys import JoinKey
+from coterie.stages.processes import AgentStart, read_parent
+from coterie.stages.wire import REPLICA
+from coterie.transport.data.calls import CallAnswerer
+from coterie.transport.fetch.client import FetchClient
+
+if TYPE_CHECKING:
+    from coterie.stages.worker import Services, StageWorker
+
+LAST_RESPONSES_S = 0.5  # the time that a hung agent gets to send its error responses
 
 # An agent imports only the services that it is asked for, which saves memory.
 SERVICES = {
@@ -28,54 +34,61 @@ SERVICES = {
     "train": "coterie.stages.training.stage:TrainingStage",
     "generate": "coterie.stages.generation.stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
+    REPLICA: "coterie.serving.replicas.replica:Replica",
 }
 
 
-def run_stage_agent(
-    offer: Mapping[str, Any],
-    root: Path,
-    key: JoinKey,
-    name: str,
-    forwarder: str = "",
-    duty: float = 1.0,
-    device: str = "",
-) -> str:
-    """Run the coordinator's commands until it ends, or raise JoinError if it is lost."""
+def run_stage_agent(name: str, start: AgentStart, services: Services | None = None) -> bool:
+    """Work for a pool until it ends, and return whether a restarted pool asks to join again.
+
+    `services` replace those in `SERVICES`.
+
+    Raises:
+        ServerLost: If the pool's process is gone and does not come back.
+    """
+    if is_replica := start.offer["service"] == REPLICA:
+        for package in ("orjson", "prometheus_client"):
+            require_package(package, "a server's replica")
     import_torch("coterie.stages.measure")
     from coterie.machine.torch_device import best_device
     from coterie.stages.worker import StageContext, StageWorker
-    from coterie.transport.data.calls import CallAnswerer
 
-    context = StageContext(
-        device or best_device(), own_limit_bytes(), root.resolve(), offer, DutyCycle(duty)
-    )
-    worker = StageWorker({n: partial(_create, path) for n, path in SERVICES.items()}, context)
+    factories = {each: partial(_create, path) for each, path in SERVICES.items()}
+    with closing(FetchClient(start.fetch_endpoint, start.key, name)) as fetch:
+        device, root = start.device or best_device(), start.root.resolve()
+        context = StageContext(
+            device, own_limit_bytes(), root, start.offer, DutyCycle(start.duty), fetch
+        )
+        with closing(StageWorker({**factories, **(services or {})}, context)) as worker:
+            return run_with_sockets(_respond(name, start, worker), prefers_uvloop=is_replica)
 
-    async def exit_when_hung() -> None:
-        await worker.wait_until_hung()
-        print(f"{name} is leaving because its stage hangs.", file=sys.stderr, flush=True)
-        os._exit(EXIT_FAILED)  # A normal exit would wait for the thread that hangs.
 
-    async def run() -> None:
-        watching = asyncio.create_task(exit_when_hung())
-        about = [str(os.getpid()).encode()]
-        await CallAnswerer(offer["address"], key, name, about, forwarder).run(worker.respond)
-        watching.cancel()
+def run_local_agent(name: str, services: Services | None = None) -> None:
+    """Work for the pool that has started this process."""
+    start = read_parent()
+    inherit_backup_models()
+    run_stage_agent(name, start, services)
 
-    run_with_sockets(run())
-    return "the coordinator has ended"
+
+async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
+    about = f"{start.offer['pool_id']} {os.getpid()}".encode()
+    answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
+    watching = asyncio.create_task(_exit_when_hung(name, worker))
+    await answerer.run(worker.respond)
+    watching.cancel()
+    return answerer.should_rejoin
+
+
+async def _exit_when_hung(name: str, worker: StageWorker) -> None:
+    await worker.wait_until_hung()
+    await asyncio.sleep(LAST_RESPONSES_S)
+    print(f"{name} is leaving because its model hangs.", file=sys.stderr, flush=True)
+    os._exit(EXIT_FAILED)  # A normal exit would wait for the thread that hangs.
 
 
 def _create(path: str, context: object) -> object:
     return pkgutil.resolve_name(path)(context)
 
 
-def main(name: str, root: str, duty: str, device: str) -> None:
-    """Run a local agent, whose parent passes the key and the offer on standard input."""
-    _, key = read_parent()
-    inherit_backup_models()
-    run_stage_agent(json.load(sys.stdin), Path(root), key, name, duty=float(duty), device=device)
-
-
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    run_local_agent(sys.argv[1])

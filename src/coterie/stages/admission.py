@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -12,9 +13,13 @@ from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
+from coterie.transport.control.port_forwarder import LOOPBACK
+from coterie.transport.data.calls import PING_MS, PING_TIMEOUT_MS
 from coterie.transport.fetch.broker import FetchBroker
 
 POLL_S = 1.0
+# A restarted machine may be back before the pings have found its earlier connection dead.
+NAME_WAIT_S = (2 * PING_MS + PING_TIMEOUT_MS) / 1000
 
 
 class ReplicaAdmission:
@@ -34,6 +39,8 @@ class ReplicaAdmission:
         self.broker = FetchBroker(self._control.port_forwarder, keys, admission)
         self._control.port_forwarder.forward_to_server(call_address)
         self.endpoint = self._control.endpoint
+        self.local_fetch_endpoint = f"{LOOPBACK}:{self._control.port_forwarder.fetch_port}"
+        self._waiting: dict[bytes, tuple[str, float]] = {}  # name and deadline, by identity
         self._welcome, self._is_taken = welcome, is_taken
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="admission", daemon=True)
@@ -53,16 +60,24 @@ class ReplicaAdmission:
             self._control.wait(POLL_S, self._wakeup_reader)
             while (received := self._control.receive()) is not None:
                 self._on_message(*received)
+            self._admit_waiting()
             is_open = self._wakeup_writer.fileno() >= 0
 
     def _on_message(self, identity: bytes, message: Any) -> None:
         if isinstance(message, BadMessage):
             self._control.refuse(identity, str(message))
         elif isinstance(message, Hello):
-            if self._is_taken(message.name):
-                reason = f"An agent named {message.name} has already joined. Choose another --name."
-                self._control.refuse(identity, reason)
-            else:
-                self._control.send(identity, self._welcome)
-        elif not isinstance(message, Goodbye):
+            self._waiting.setdefault(identity, (message.name, time.monotonic() + NAME_WAIT_S))
+        elif not isinstance(message, Goodbye) and identity not in self._waiting:
             self._control.send(identity, WhoAreYou())
+
+    def _admit_waiting(self) -> None:
+        for identity, (name, deadline_s) in list(self._waiting.items()):
+            if not self._is_taken(name):
+                self._control.send(identity, self._welcome)
+            elif time.monotonic() < deadline_s:
+                continue
+            else:
+                reason = f"An agent named {name} has already joined. Choose another --name."
+                self._control.refuse(identity, reason)
+            del self._waiting[identity]

@@ -1,12 +1,12 @@
-"""Starts the local agents of a split model, and lets other machines join them."""
+"""Starts and restarts local replicas or stages, and lets other machines join them."""
 
 from __future__ import annotations
 
 import asyncio
-import json
+import secrets
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,19 +20,23 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import check_shippable, digests, read_sources
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.errors import CoterieError
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.throttle import Throttle, core_quotas, make_throttles
 from coterie.runs.log.process_logs import LOG_SUFFIX
 from coterie.stages.admission import ReplicaAdmission
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent
-from coterie.stages.processes import ReplicaCommand, ReplicaProcesses, parent_line, share_machine
+from coterie.stages.processes import AgentStart, ReplicaCommand, ReplicaProcesses, share_machine
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
+from coterie.transport.control.port_forwarder import LOOPBACK
 from coterie.transport.data.calls import CallServer
 
 # With -P, files in the user's folder cannot shadow installed modules.
 AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.stage_agent")
+# A local process that stays disconnected for this many checks is frozen, and gets restarted.
+NUM_FROZEN_CHECKS, CHECK_S = 20, 1.0
 
 
 @dataclass(frozen=True)
@@ -44,12 +48,13 @@ class PoolSettings:
     root: Path = Path()
     service: str = "agent"
     device: str = ""  # of the local agents
-    command: Sequence[str] = ()  # starts another kind of local agent, followed by its name
+    command: Sequence[str] = AGENT_COMMAND  # gets a name, and calls `run_local_agent`
     log_folder: Path | None = None  # for the output of local agents
-    restarts: bool = True
+    needs_all: bool = True  # whether the pool waits for all local agents, or only for the first
     speeds: Sequence[float] | None = None
     job: Job | None = None  # Joining machines check the code that it names.
     offer: Mapping[str, Any] = field(default_factory=dict)  # further values for all agents
+    models: ModelOffer | None = None  # that agents may fetch, by default those of the job
     listen: str | None = None
     ships_code: bool = False
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
@@ -60,104 +65,142 @@ class PoolSettings:
         """Return what agents are told when they start or join."""
         job = self.job and with_data_below_root(self.job)
         run = job.model_dump(by_alias=True, mode="json") if job else {}
-        fixed = {"kind": "serving", "holds_shard": True, "address": address}
+        fixed = {"kind": "serving", "service": self.service, "address": address}
         return {"run": run, **self.offer, **fixed}
 
 
 @asynccontextmanager
 async def open_pool(settings: PoolSettings, on_change: OnChange) -> AsyncIterator[AgentPool]:
-    """Yield a pool once all local agents have connected, or raise JobError if one cannot start.
+    """Yield a pool once the local agents have connected, or raise JobError if one cannot start.
 
-    `on_change` is told about agents that have "joined" or are "lost".
+    `on_change` is told about agents that have "joined" or are "lost". After a crash, joined agents
+    wait for a pool with the same keys and port.
     """
-    pool, local_names = AgentPool(settings.service, on_change), settings.local_names
-    quotas = zip(local_names, core_quotas(settings.speeds or ()), strict=False)
+    quotas = zip(settings.local_names, core_quotas(settings.speeds or ()), strict=False)
     throttles = {name: each for name, each in make_throttles(dict(quotas)).items() if each}
-    is_open = asyncio.Event()
-
-    def on_ready(name: str, about: Sequence[Any]) -> None:
-        pid = _child_pid(about) if name in local_names else 0
-        if pid and name in throttles:
-            throttles[name].apply(pid)
-        pool.add(RemoteAgent(name, partial(server.call, name), bool(pid), pid=pid))
-        on_change(name, "joined", "")
-
-    def on_gone(name: str) -> None:
-        pool.remove(name)
-        if is_open.is_set() and name not in local_names:
-            on_change(name, "lost", "its connection has closed")
-
-    def on_exit(name: str, reason: str) -> None:
-        server.forget(name)
-        on_change(name, "lost", reason)
-
-    admission = Admission(frozenset([settings.keys.join_key.agent_public]))
-    server: CallServer = CallServer(admission, on_ready, on_gone)
+    members = _Members(settings, throttles, on_change)
     async with AsyncExitStack() as last, AsyncExitStack() as stack:
         for throttle in throttles.values():
             last.callback(throttle.close)
-        stack.push_async_callback(server.close)  # while the port can still forward its goodbye
+        stack.push_async_exit(members.close)  # while the port can still forward its goodbye
+        offer = {**settings.full_offer(members.server.address), "pool_id": members.pool_id}
+        admission = _admit(settings, offer, members.pool)
+        last.push_async_callback(asyncio.to_thread, admission.close)
+        key = settings.keys.join_key
         if settings.listen is not None:
-            last.push_async_callback(asyncio.to_thread, _admit(settings, server, pool).close)
-        commands = _commands(settings, server.address, throttles)
-        processes = ReplicaProcesses(commands, on_exit, is_open.is_set, settings.restarts)
-        await _wait_for(local_names, pool, await stack.enter_async_context(processes.running()))
-        is_open.set()
-        stack.callback(is_open.clear)
-        yield pool
+            settings.on_listen(admission.endpoint, key)
+        start = AgentStart(offer, key, settings.root, admission.local_fetch_endpoint)
+        commands = _commands(settings, start, throttles)
+        processes = ReplicaProcesses(commands, members.on_exit, members.is_open.is_set)
+        running = await stack.enter_async_context(processes.running())
+        await _wait_for_local(settings, members.pool, running)
+        members.is_open.set()
+        stack.callback(members.is_open.clear)
+        yield members.pool
 
 
-def _child_pid(about: Sequence[Any]) -> int:
-    """Return the process ID that an agent has stated, or 0 if this process did not start it."""
-    children = {str(child.pid).encode(): child.pid for child in psutil.Process().children()}
-    return children.get(b"".join(about), 0)
+class _Members:
+    """Keeps a pool up to date with the connections and processes of its agents."""
+
+    def __init__(
+        self, settings: PoolSettings, throttles: Mapping[str, Throttle], on_change: OnChange
+    ) -> None:
+        self._settings, self._throttles, self._on_change = settings, throttles, on_change
+        admission = Admission(frozenset([settings.keys.join_key.agent_public]))
+        self.server = CallServer(admission, self._on_ready, self._on_gone, settings.keys)
+        self.pool, self.pool_id = AgentPool(settings.service, on_change), secrets.token_hex(8)
+        self.pool.disconnect = self.server.forget
+        self.is_open = asyncio.Event()
+        self._checks: dict[str, asyncio.TimerHandle] = {}  # of disconnected local agents
+
+    def on_exit(self, name: str, reason: str) -> None:
+        self.server.forget(name)
+        self._stop_checking(name)
+        self._on_change(name, "lost", reason)
+
+    async def close(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        has_crashed = isinstance(error, Exception) and not isinstance(error, CoterieError)
+        await self.server.close(ends_callees=not has_crashed)
+        for name in list(self._checks):
+            self._stop_checking(name)
+
+    def _on_ready(self, name: str, about: Sequence[Any]) -> None:
+        pool_id, _, stated_pid = b"".join(about).decode(errors="replace").partition(" ")
+        if pool_id != self.pool_id:  # Its job, code and weights may be outdated.
+            self.server.ask_to_rejoin(name)
+            return
+        self._stop_checking(name)
+        child = _child(stated_pid) if name in self._settings.local_names else None
+        pid = child.pid if child else 0
+        if pid and name in self._throttles:
+            self._throttles[name].apply(pid)
+        send = partial(self.server.call, name)
+        self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid, broker=self.pool.broker))
+        self._on_change(name, "joined", "")
+
+    def _on_gone(self, name: str) -> None:
+        if (agent := self.pool.agents.get(name)) is None:
+            return
+        self.pool.remove(name)
+        if agent.is_local:
+            self._check_frozen(agent, NUM_FROZEN_CHECKS)
+        elif self.is_open.is_set():
+            self._on_change(name, "lost", "its connection has closed")
+
+    def _check_frozen(self, agent: RemoteAgent, num_left: int) -> None:
+        """Count checks instead of seconds, so that a pause of this process kills no agent."""
+        if num_left:
+            later = asyncio.get_running_loop().call_later
+            self._checks[agent.name] = later(CHECK_S, self._check_frozen, agent, num_left - 1)
+        elif child := _child(str(agent.pid)):
+            with suppress(psutil.NoSuchProcess):
+                child.kill()
+
+    def _stop_checking(self, name: str) -> None:
+        if check := self._checks.pop(name, None):
+            check.cancel()
+
+
+def _child(pid: str) -> psutil.Process | None:
+    """Return the process with this ID, or None if this process did not start it."""
+    return next((child for child in psutil.Process().children() if str(child.pid) == pid), None)
 
 
 def _commands(
-    settings: PoolSettings, address: str, throttles: Mapping[str, Throttle]
+    settings: PoolSettings, start: AgentStart, throttles: Mapping[str, Throttle]
 ) -> dict[str, ReplicaCommand]:
-    duties = {name: throttle.duty.fraction for name, throttle in throttles.items()}
-    arguments = {
-        name: [
-            *AGENT_COMMAND,
-            name,
-            str(settings.root),
-            str(duties.get(name, 1.0)),
-            settings.device,
-        ]
-        for name in settings.local_names
-    }
-    if settings.command:
-        arguments = {name: [*settings.command, name] for name in settings.local_names}
-    offer = json.dumps(settings.full_offer(address)).encode()
-    shared = share_machine(arguments, parent_line(address, settings.keys.join_key) + offer)
-    extra = limit_environment(settings.memory_bytes)
+    environment = limit_environment(settings.memory_bytes)
     if throttles:  # Threads that wait for each other would use up the quota.
-        extra["OMP_NUM_THREADS"] = "1"
-    logs = {n: settings.log_folder / f"{n}{LOG_SUFFIX}" for n in shared if settings.log_folder}
-    return {
-        n: replace(each, environment={**each.environment, **extra}, log=logs.get(n))
-        for n, each in shared.items()
-    }
+        environment["OMP_NUM_THREADS"] = "1"
+    commands = {}
+    for name in settings.local_names:
+        duty = throttles[name].duty.fraction if name in throttles else 1.0
+        commands[name] = ReplicaCommand(
+            [*settings.command, name],
+            replace(start, duty=duty, device=settings.device).for_child(),
+            environment,
+            settings.log_folder and settings.log_folder / f"{name}{LOG_SUFFIX}",
+        )
+    return share_machine(commands)
 
 
-def _admit(settings: PoolSettings, server: CallServer, pool: AgentPool) -> ReplicaAdmission:
-    assert settings.listen is not None
-    code = read_sources(settings.job) if settings.job else {}
-    welcome = Welcome(
-        job=settings.full_offer(server.address),
-        code_digests=digests(code),
-        source_files=check_shippable(code) if settings.ships_code else {},
-    )
+def _admit(settings: PoolSettings, offer: dict[str, Any], pool: AgentPool) -> ReplicaAdmission:
+    """Open the pool's port. Without `listen`, only local agents use it, to fetch files."""
+    is_public = settings.listen is not None
+    code = read_sources(settings.job) if settings.job and is_public else {}
+    shipped = check_shippable(code) if settings.ships_code and is_public else {}
+    welcome = Welcome(job=offer, code_digests=digests(code), source_files=shipped)
+    models = settings.models or (_model_offer(settings) if is_public else ModelOffer())
 
     def is_taken(name: str) -> bool:
         return name in settings.local_names or name in pool.agents
 
-    admission = ReplicaAdmission(settings.listen, settings.keys, welcome, server.address, is_taken)
-    ModelProvider(admission.broker, _model_offer(settings))
+    listen = settings.listen or f"{LOOPBACK}:0"
+    admission = ReplicaAdmission(listen, settings.keys, welcome, offer["address"], is_taken)
+    pool.endpoint, pool.broker = admission.endpoint, admission.broker
+    ModelProvider(admission.broker, models)
     if settings.backup is not None:
         settings.backup.serve(admission.broker)
-    settings.on_listen(admission.endpoint, settings.keys.join_key)
     return admission
 
 
@@ -169,8 +212,12 @@ def _model_offer(settings: PoolSettings) -> ModelOffer:
     return replace(ModelOffer.of(job), needed=())
 
 
-async def _wait_for(names: Sequence[str], pool: AgentPool, running: asyncio.Future[Any]) -> None:
-    while not pool.agents.keys() >= set(names):
+async def _wait_for_local(
+    settings: PoolSettings, pool: AgentPool, running: asyncio.Future[Any]
+) -> None:
+    names = set(settings.local_names)
+    num_needed = len(names) if settings.needs_all else min(1, len(names))
+    while len(names & pool.agents.keys()) < num_needed:
         pool.changed.clear()
         changed = asyncio.create_task(pool.changed.wait())
         try:

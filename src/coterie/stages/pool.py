@@ -1,4 +1,4 @@
-"""The coordinator's view of the agents that can hold shards."""
+"""The coordinator's view of the agents that run its replicas or stages."""
 
 from __future__ import annotations
 
@@ -7,21 +7,27 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
-
-import torch
+from typing import TYPE_CHECKING, Any
 
 from coterie.errors import CoterieError
 from coterie.model_split import StageMachine
-from coterie.stages.measure import AgentReport, AgentService, describe_machine
-from coterie.stages.wire import Message
-from coterie.stages.worker import CREATE, Services, StageContext, StageWorker
+from coterie.stages.reports import AgentReport, describe_machine
+from coterie.stages.wire import CREATE, Message
 from coterie.transport.data.calls import CallLost
+
+if TYPE_CHECKING:
+    from coterie.stages.worker import Services, StageContext
+    from coterie.transport.fetch.broker import FetchBroker
 
 NUM_PINGS = 5
 PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # A larger probe follows if one is too quick to time.
 MIN_PROBE_S = 0.2
 OnChange = Callable[[str, str, str], object]  # gets an agent's name, its state and the reason
+
+
+def only_losses(on_change: OnChange) -> OnChange:
+    """Pass on only losses, for a caller that reports an agent once it has loaded the model."""
+    return lambda name, state, reason: state == "lost" and on_change(name, state, reason)
 
 
 class StageFailed(CoterieError):
@@ -37,10 +43,11 @@ class RemoteAgent:
     """One connection to an agent. An agent that connects again gets a new object."""
 
     name: str
-    send: Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
+    send: Callable[..., Awaitable[Sequence[Any]]]  # takes the arguments of `CallServer.call`
     is_local: bool = True
     is_lost: bool = False
     pid: int = 0  # of a local process
+    broker: FetchBroker | None = None  # responds to its `StageContext.fetch`
 
     async def call(self, name: str, request: Message | None = None, priority: float = 0) -> Message:
         """Run a command. Lower priorities run first, and equal ones in the order of the calls.
@@ -71,6 +78,8 @@ class RemoteAgent:
         return round_trip_s / 2, 2 * num_bytes / max(seconds - round_trip_s, seconds / 100)
 
     async def _ping_s(self, num_bytes: int) -> float:
+        import torch
+
         request = Message(tensors={"probe": torch.zeros(num_bytes, dtype=torch.uint8)})
         began_s = time.perf_counter()
         await self.call("agent.ping", request)
@@ -81,6 +90,9 @@ def in_process_agent(
     name: str, services: Services, context: StageContext | None = None
 ) -> RemoteAgent:
     """Create an agent that computes in a thread of this process."""
+    from coterie.stages.measure import AgentService
+    from coterie.stages.worker import StageContext, StageWorker
+
     worker = StageWorker({"agent": AgentService, **services}, context or StageContext())
     return RemoteAgent(name, worker.respond)
 
@@ -94,6 +106,10 @@ class AgentPool:
     def __init__(self, service: str = "agent", on_change: OnChange = lambda *_: None) -> None:
         self.agents: dict[str, RemoteAgent] = {}
         self.changed = asyncio.Event()
+        self.endpoint = ""  # where other machines join
+        self.broker: FetchBroker | None = None
+        # Removes an agent that is known to be dead, and fails its pending calls.
+        self.disconnect: Callable[[str], object] = self.remove
         self._service, self._on_change = service, on_change
         self._described: dict[str, StageMachine] = {}
         self._reports: dict[str, AgentReport] = {}

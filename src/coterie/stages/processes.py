@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import RestartCounter, describe_exit
@@ -31,35 +33,47 @@ class ReplicaCommand:
     log: Path | None = None  # receives its output in place of this process's terminal
 
 
-def parent_line(address: str, key: JoinKey) -> bytes:
-    """Return the line that a child process reads from standard input with `read_parent`."""
-    return f"{os.getpid()} {address} {key.text()}\n".encode()
+@dataclass(frozen=True)
+class AgentStart:
+    """What an agent needs to work for a pool. A local agent reads it from standard input."""
+
+    offer: Mapping[str, Any]
+    key: JoinKey
+    root: Path  # the folder of the user's code
+    fetch_endpoint: str
+    forwarder: str = ""  # the pool's public port, which only joined agents use
+    duty: float = 1.0
+    device: str = ""
+
+    def for_child(self) -> bytes:
+        """Return the standard input of a process that calls `read_parent`."""
+        values = {**vars(self), "key": self.key.text(), "root": str(self.root)}
+        return json.dumps([os.getpid(), values]).encode()
 
 
-def read_parent() -> tuple[str, JoinKey]:
-    """Read the parent's process ID, address and key from standard input.
+def read_parent() -> AgentStart:
+    """Read this agent's settings from standard input.
 
     From then on, this process exits together with its parent, and ignores SIGINT and SIGTERM.
     """
     for number in (signal.SIGINT, signal.SIGTERM):
-        # The front needs this replica to finish its requests.
+        # The parent needs this agent to finish its requests, or to save a checkpoint.
         signal.signal(number, signal.SIG_IGN)
-    pid, address, key = sys.stdin.readline().split()
-    die_with_parent(int(pid))
-    return address, JoinKey.parse(key)
+    pid, values = json.load(sys.stdin)
+    die_with_parent(pid)
+    values.update(key=JoinKey.parse(values["key"]), root=Path(values["root"]))
+    return AgentStart(**values)
 
 
-def share_machine(
-    commands: Mapping[str, Sequence[str]], standard_input: bytes
-) -> dict[str, ReplicaCommand]:
+def share_machine(commands: Mapping[str, ReplicaCommand]) -> dict[str, ReplicaCommand]:
     """Give each process an equal share of the CPU cores, and a GPU if there are any."""
     gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // max(1, len(commands)))
     shared = {}
-    for index, (name, arguments) in enumerate(commands.items()):
+    for index, (name, command) in enumerate(commands.items()):
         environment = {"OMP_NUM_THREADS": str(num_threads)}
         if gpus:
             environment[VISIBLE_GPUS_VARIABLE] = gpus[index % len(gpus)]
-        shared[name] = ReplicaCommand(arguments, standard_input, environment)
+        shared[name] = replace(command, environment={**environment, **command.environment})
     return shared
 
 
@@ -74,7 +88,6 @@ class ReplicaProcesses:
     commands: Mapping[str, ReplicaCommand]
     report: Callable[[str, str], object]
     has_served: Callable[[], bool]
-    restarts: bool = True
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Future[list[None]]]:
@@ -93,14 +106,11 @@ class ReplicaProcesses:
         while True:
             exit_code = await _run(command)
             can_restart = starts.record_exit(time.monotonic()) and exit_code != EXIT_REFUSED
-            if not (can_restart and self.restarts) and not self.has_served():
+            if not can_restart and not self.has_served():
                 raise JobError(
                     f"{name} {describe_exit(exit_code)} before it could open the model. See "
                     f"{command.log or 'its output above'} for the reason."
                 )
-            if not self.restarts:
-                self.report(name, describe_exit(exit_code))
-                return
             pause_s = restart_pause_s(starts.num_starts)
             again = f"in {pause_s:g} s" if pause_s else "now"
             self.report(name, f"{describe_exit(exit_code)}; restarting it {again}")

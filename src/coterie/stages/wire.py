@@ -1,22 +1,28 @@
-"""The messages between a coordinator and its stages: JSON values and raw tensors."""
+"""The messages between a coordinator and its stages: JSON values and raw tensors.
+
+Only messages with tensors import torch, which the front server of replicas does without.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
-from torch import Tensor
+if TYPE_CHECKING:
+    from torch import Tensor
 
-DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
+CREATE = "create_service"  # the command that every service has
+REPLICA = "replica"  # the service that gets forwarded HTTP requests
+FORWARDED = b""  # precedes such a request in place of a command's header
 
 
 @dataclass(frozen=True)
 class Message:
     """A request or a response. Its tensors are sent without a copy, so they must not change.
 
+    >>> import torch
     >>> sent = Message({"step": 3}, {"x": torch.tensor([[1.5]], dtype=torch.bfloat16)})
     >>> Message.from_frames(sent.frames())
     Message(values={'step': 3}, tensors={'x': tensor([[1.5000]], dtype=torch.bfloat16)})
@@ -35,13 +41,15 @@ class Message:
         """Restore a message, with tensors on the CPU that own their memory."""
         values, layout = json.loads(bytes(frames[0]))
         tensors = {
-            name: _flat_tensor(data, DTYPES[dtype]).reshape(shape)
+            name: _flat_tensor(data, dtype).reshape(shape)
             for (name, dtype, shape), data in zip(layout, frames[1:], strict=True)
         }
         return cls(values, tensors)
 
 
 def _raw(tensor: Tensor) -> Any:
+    import torch
+
     if not tensor.numel():
         return b""
     # A tensor with one element counts as contiguous whatever its stride is.
@@ -49,7 +57,10 @@ def _raw(tensor: Tensor) -> Any:
     return flat.view(torch.uint8).numpy()
 
 
-def _flat_tensor(data: Any, dtype: torch.dtype) -> Tensor:
+def _flat_tensor(data: Any, dtype_name: str) -> Tensor:
+    import torch
+
+    dtype = vars(torch)[dtype_name.removeprefix("torch.")]
     if not len(data):
         return torch.empty(0, dtype=dtype)
     return torch.frombuffer(bytearray(data), dtype=dtype)

@@ -2,17 +2,19 @@
 
 One thread computes, while the event loop receives the next requests and sends earlier responses.
 Waiting commands run in the order of their priorities, so backward passes can go first.
+Asynchronous commands and the requests of a replica run concurrently on the event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,12 +27,12 @@ from coterie.errors import CoterieError, JobError, quoted
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
-from coterie.stages.wire import Message
+from coterie.stages.wire import CREATE, FORWARDED, REPLICA, Message
+from coterie.transport.fetch.client import FetchClient
 
 _LOGGER = logging.getLogger("coterie.stages")
 
-Method = TypeVar("Method", bound=Callable[..., Message | None])
-CREATE = "create_service"
+Method = TypeVar("Method", bound=Callable[..., Message | Awaitable[Message | None] | None])
 MIN_SILENCE_S = 300.0  # A command may wait for a slow disk or a stalled download.
 
 
@@ -44,6 +46,7 @@ class StageContext:
     # The agent's owner has allowed the code that `offer["run"]` names, but no other code.
     offer: Mapping[str, Any] = field(default_factory=dict)
     duty: DutyCycle = field(default_factory=lambda: DutyCycle(1.0))
+    fetch: FetchClient | None = None  # requests files from the coordinator
 
 
 Services = Mapping[str, Callable[[StageContext], object]]
@@ -61,7 +64,7 @@ class StageWorker:
     def __init__(self, services: Services, context: StageContext) -> None:
         self._factories, self._context = services, context
         self.services: dict[str, Any] = {}
-        self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[list[Any]]]] = (
+        self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[Any]]] = (
             PriorityQueue()
         )
         self._arrivals = itertools.count()
@@ -72,18 +75,32 @@ class StageWorker:
         self._watchdog = Watchdog(MIN_SILENCE_S, cpu_clock(thread_id))
 
     async def wait_until_hung(self) -> None:
-        """Return once a command has used no CPU time for minutes, which the connection hides."""
-        while not self._watchdog.is_silent:
+        """Return once a command or a replica's model hangs, which the connection hides."""
+        while not (
+            self._watchdog.is_silent or getattr(self.services.get(REPLICA), "is_hung", False)
+        ):
             await asyncio.sleep(CHECK_S)
             self._watchdog.check()
 
+    def close(self) -> None:
+        """Drop the waiting commands, and release the services with their weights."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
+        self.services.clear()
+
     async def respond(self, frames: Sequence[Any]) -> list[Any]:
         """Run a command. The first frame of the response describes its error, or is empty."""
+        if frames[0] == FORWARDED:
+            return [*await self.services[REPLICA].respond(frames[1:])]
         name, priority = json.loads(bytes(frames[0]))
-        response: Future[list[Any]] = Future()
+        response: Future[Any] = Future()
         self._waiting.put((priority, next(self._arrivals), name, frames[1:], response))
         self._thread.submit(self._run_next)
-        return await asyncio.wrap_future(response)
+        if isinstance(result := await asyncio.wrap_future(response), list):
+            return result
+        try:
+            return _success(await result)
+        except Exception as error:
+            return _failure(name, error)
 
     def _run_next(self) -> None:
         _, _, name, frames, response = self._waiting.get()
@@ -92,17 +109,17 @@ class StageWorker:
         began_s = time.perf_counter()
         self._watchdog.begin(1)
         try:
-            result = [b"", *(self._run(name, Message.from_frames(frames)) or Message()).frames()]
+            result = self._run(name, Message.from_frames(frames))
+            if not inspect.iscoroutine(result):
+                result = _success(result)
         except BaseException as error:  # The coordinator would otherwise wait forever.
-            if not isinstance(error, CoterieError):
-                _LOGGER.exception("The command %s failed.", name)
-            result = [json.dumps([quoted(error), is_out_of_memory(error)]).encode()]
+            result = _failure(name, error)
         self._watchdog.end(busy_s := time.perf_counter() - began_s)
         if rest_s := self._context.duty.rest_s(busy_s):
             time.sleep(rest_s)
         response.set_result(result)
 
-    def _run(self, name: str, request: Message) -> Message | None:
+    def _run(self, name: str, request: Message) -> Any:
         service, _, method_name = name.partition(".")
         if service not in self.services and service in self._factories:
             self.services[service] = self._factories[service](self._context)
@@ -114,8 +131,17 @@ class StageWorker:
                 f"This agent does not know the command {name!r}. Install the same version of "
                 "Coterie on all machines."
             )
-        response: Message | None = method(request)
-        return response
+        return method(request)
+
+
+def _success(response: Message | None) -> list[Any]:
+    return [b"", *(response or Message()).frames()]
+
+
+def _failure(name: str, error: BaseException) -> list[Any]:
+    if not isinstance(error, CoterieError):
+        _LOGGER.error("The command %s failed.", name, exc_info=error)
+    return [json.dumps([quoted(error), is_out_of_memory(error)]).encode()]
 
 
 def _set_up_thread(num_threads: int, device: torch.device) -> None:

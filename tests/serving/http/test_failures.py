@@ -13,14 +13,12 @@ import numpy as np
 import pytest
 
 from coterie.data.arrays import TensorSpec
-from coterie.errors import CoterieError
 from coterie.serving import batching
 from coterie.serving.http import server as server_module
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.open_inference import highest_classes
 from coterie.serving.http.server import serving_health_checks
-from coterie.serving.replicas import replica
 from tests.support.asgi import SumModel, answer_of, ask
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
 
@@ -138,17 +136,6 @@ def test_a_hung_model_fails_its_probes_until_it_returns(monkeypatch):
     model = Waiting()
     app = ServingApp(model, Limits(max_wait_s=1.0))
     asyncio.run(play())
-
-
-def test_a_replica_ends_when_its_model_hangs(monkeypatch):
-    async def hang():
-        async with replica.ending_on_hang() as on_hang:
-            on_hang(True)
-            await asyncio.sleep(60)
-
-    monkeypatch.setattr(replica, "LAST_RESPONSES_S", 0)
-    with pytest.raises(CoterieError, match="hangs"):
-        asyncio.run(hang())
 
 
 def test_a_server_without_a_model_is_live_and_becomes_ready_with_one():

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError
 from coterie.serving.loading.source import Source
-from coterie.serving.replicas.invitation import Invitation, ReplicaAdmission
+from coterie.serving.replicas.invitation import Invitation
+from coterie.stages.admission import ReplicaAdmission
+from coterie.stages.open_pool import PoolSettings
 from coterie.tasks.building.allowed_calls import check_calls
 from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
 from coterie.transport.control.keys import CoordinatorKeys
@@ -39,11 +43,22 @@ def test_the_holder_of_the_key_is_told_what_to_answer(admission):
     assert join(*admission, "ann").job == {"kind": "serving"}
 
 
-def test_a_name_is_given_once(admission):
+def test_a_name_is_given_once(admission, monkeypatch):
+    monkeypatch.setattr("coterie.stages.admission.NAME_WAIT_S", 0)
     with pytest.raises(
         JoinError, match=r"An agent named pi has already joined. Choose another --name"
     ):
         join(*admission, "pi")
+
+
+def test_a_name_is_free_once_its_earlier_connection_is_found_dead():
+    keys, is_taken = CoordinatorKeys.make(), [False, True]
+    welcome = Welcome(job={"kind": "serving"})
+    opened = ReplicaAdmission(
+        "127.0.0.1:0", keys, welcome, "", lambda _: is_taken and is_taken.pop()
+    )
+    with closing(opened):
+        assert join(opened.endpoint, keys.join_key, "pi") == welcome
 
 
 def test_another_key_is_refused(admission):
@@ -62,17 +77,12 @@ def test_another_key_is_refused(admission):
 def test_a_replica_may_join_wherever_the_training_data_is(tmp_path, task):
     keys = {"name": "photos", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"epochs": 1}}
     source = Source(tmp_path, "photos", parse_job({**keys, "task": task, "root": str(tmp_path)}))
-    secrets = CoordinatorKeys.make()
-    invitation = Invitation("127.0.0.1:0", source, "best", {}, False, lambda *_: None)
-    opened = invitation.open(secrets, "photos", "127.0.0.1:1#" + "0" * 40, lambda name: False)
-    try:
-        offer = join(opened.endpoint, secrets.join_key, "ann").job
-    finally:
-        opened.close()
+    invitation = Invitation("127.0.0.1:0", source, "best", False, print)
+    offer = invitation.extend(PoolSettings(())).full_offer("")
     check_calls(parse_job(offer["run"]), (), ())
 
 
 def test_weights_alone_cannot_be_shared(tmp_path):
     source = Source(tmp_path / "net.safetensors", "net")
     with pytest.raises(JobError, match="build the model from a job file"):
-        Invitation("127.0.0.1:0", source, "best", {}, False, print)
+        Invitation("127.0.0.1:0", source, "best", False, print)

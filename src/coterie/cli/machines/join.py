@@ -7,11 +7,11 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -251,27 +251,12 @@ def _join_as_agent(
         allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
-            serve=_serve,
             is_preemptible=True,
             files=files,
             command=command,
         )
         if exit_code := agent.main(agent_name, join_settings, options.threads, rest_s):
             raise typer.Exit(exit_code)
-
-
-def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:
-    """Hold a shard of a split model, or run a replica for the server that this machine joined."""
-    from coterie.config.installed import require_package
-    from coterie.launch.stage_agent import run_stage_agent
-
-    if offer.get("holds_shard"):
-        return run_stage_agent(offer, root, key, name, forwarder)
-    for package in ("orjson", "prometheus_client"):
-        require_package(package, "a server's replica")
-    from coterie.serving.replicas.joined import run_joined_replica
-
-    return run_joined_replica(offer, root, key, name, forwarder)
 
 
 def stand_by(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -18,7 +17,7 @@ import typer
 from coterie.cli.deployment.containers import wait_until
 from coterie.cli.inspection.dashboard import open_dashboard
 from coterie.cli.models.model_options import ModelOptions, Source
-from coterie.cli.models.serve_options import OWN_AGENTS, ServeOptions, ServeSession
+from coterie.cli.models.serve_options import OWN_AGENTS, OWN_REPLICAS, ServeOptions, ServeSession
 from coterie.cli.models.serve_split import needs_agents, serve_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
@@ -148,11 +147,12 @@ def replica(
 ) -> None:
     """Serve the requests that the parent server forwards."""
     with command_output(as_json=False):
+        from coterie.launch.stage_agent import run_local_agent
         from coterie.serving.http.access import Access
-        from coterie.serving.replicas.replica import run_child_replica
+        from coterie.serving.replicas.replica import Replica
 
         with _application(source, options, runs, Access()) as app:
-            run_child_replica(app, replica_name)
+            run_local_agent(replica_name, {"replica": partial(Replica, app=app)})
 
 
 @contextmanager
@@ -175,7 +175,8 @@ def _application(
 
 def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     """Serve requests with several replica processes until this process is stopped."""
-    from coterie.serving.replicas.service import ReplicaService
+    from coterie.serving.replicas.keeper import open_replicas
+    from coterie.stages.open_pool import PoolSettings
 
     options = session.options
     if options.listen and options.use:
@@ -185,9 +186,15 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
         )
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
-    invitation = invite(session, source, "replicas")
-    service = ReplicaService(command, options.replicas, session.report, session.tell, invitation)
-    run_front(session, options.name or source.name, service.open)
+    name, invitation = options.name or source.name, invite(session, source, "replicas")
+    pool = PoolSettings(
+        [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
+        command=command,
+        offer={"model": name, "task": source.task, "limits": asdict(options.limits)},
+    )
+    if invitation:
+        pool = replace(invitation.extend(pool), models=invitation.model_offer(name))
+    run_front(session, name, partial(open_replicas, pool, session.report, session.tell, invitation))
 
 
 def run_front(
@@ -226,6 +233,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
 def invite(session: ServeSession, source: sources.Source, role: str) -> Invitation | None:
     """Return the invitation that lets other machines join, or None without `--listen`."""
     from coterie.serving.replicas.invitation import Invitation
+    from coterie.transport.control.key_files import read_key_files
 
     options = session.options
     if not options.listen:
@@ -241,15 +249,17 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
         who = "Only processes on this machine" if is_loopback else "Other machines"
         address = shlex.quote(reachable_endpoint(endpoint))
         code_option = " --accept-code" if options.ship else ""
+        # Keep a long-lived key out of collected logs.
+        shown_key = str(options.keys / "join.key") if options.keys else key.text()
         lines = [
             f"{who} can join as {role} at any time with:",
-            f"  coterie join {address} --key {shlex.quote(key.text())}{code_option}",
+            f"  coterie join {address} --key {shlex.quote(shown_key)}{code_option}",
             "Keep the key secret. Anyone who has it can join.",
         ]
         _show_how_to_join(session, reachable_endpoint(endpoint), key, lines)
 
-    limits = asdict(options.limits)
-    return Invitation(options.listen, source, options.step, limits, options.ship, show)
+    invitation = Invitation(options.listen, source, options.step, options.ship, show)
+    return replace(invitation, keys=read_key_files(options.keys)[0]) if options.keys else invitation
 
 
 def _show_how_to_join(
@@ -279,9 +289,10 @@ def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     outline.check_stages(options.num_stages or 1)
     settings = StageSettings(outline, options.num_stages, bool(invitation), options.limits)
     command = [sys.executable, "-m", "coterie.cli", "stage", session.source]
-    command += [f"--runs={session.runs}", f"--model={options.model}", f"--device={options.device}"]
+    command += [f"--runs={session.runs}", f"--model={options.model}"]
     names = [f"{OWN_AGENTS}{index}" for index in range(options.num_local)]
-    pool = PoolSettings(names, command=command, offer={"model": named.name, "task": source.task})
+    offer = {"model": named.name, "task": source.task}
+    pool = PoolSettings(names, device=options.device, command=command, offer=offer)
     pool = invitation.extend(pool) if invitation else pool
     newer = NewerModels(
         partial(source.newest_version, options.step),
@@ -300,22 +311,11 @@ def stage(
 ) -> None:
     """Compute one pipeline stage for the parent server."""
     with command_output(as_json=False):
-        import asyncio
-
-        from coterie.machine.torch_device import best_device
+        from coterie.launch.stage_agent import run_local_agent
         from coterie.serving.loading import source as sources
         from coterie.serving.stages.outline import build_untrained
         from coterie.serving.stages.stage import PredictionStage
-        from coterie.stages.measure import AgentService
-        from coterie.stages.processes import read_parent
-        from coterie.stages.worker import StageContext, StageWorker
-        from coterie.transport.data.calls import CallAnswerer
 
         # `--model` names code, so it comes from the command line and never from a connection.
         build = partial(build_untrained, sources.Source.find(source, runs), options.model)
-        worker = StageWorker(
-            {"agent": AgentService, "predict": partial(PredictionStage, build=build)},
-            StageContext(options.device or best_device()),
-        )
-        about = [str(os.getpid()).encode()]
-        asyncio.run(CallAnswerer(*read_parent(), name, about).run(worker.respond))
+        run_local_agent(name, {"predict": partial(PredictionStage, build=build)})

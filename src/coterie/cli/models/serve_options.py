@@ -171,6 +171,14 @@ class ServeOptions(SplitOptions):
             help="Let other machines join at this address and serve requests too.",
         ),
     ] = ""
+    keys: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Use the keys that `coterie keys` wrote to this folder, so that joined machines "
+            "find the server again after a crash.",
+        ),
+    ] = None
     ship: Annotated[
         bool,
         typer.Option(
@@ -212,6 +220,8 @@ class ServeOptions(SplitOptions):
                 "--engine ray does not support --stages or --listen, because each Ray node "
                 "holds the whole model."
             )
+        if self.keys and not self.listen:
+            raise JobError("--keys is for machines that join. Add --listen HOST:PORT.")
         if self.ray_address and self.engine != "ray":
             raise JobError("--ray-address needs --engine ray.")
 

@@ -1,56 +1,84 @@
-"""Runs a model's application as a replica that connects to a front server."""
+"""The service of an agent that holds a whole model, and responds to a front server's requests."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from functools import partial
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
-import orjson
-from uvicorn.loops.auto import auto_loop_factory
+import yaml
 
-from coterie.errors import CoterieError
-from coterie.serving.http.app import ServingApp
+from coterie.data.pretrained.received_models import received_model
+from coterie.errors import JobError
+from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.descriptions import can_chat
 from coterie.serving.http.events import EMIT
-from coterie.serving.http.response import GENERATION_PATHS, JSON, Message, Response
+from coterie.serving.http.response import GENERATION_PATHS, JSON, Response
+from coterie.serving.loading.open import open_model
+from coterie.serving.models.model import ServedModel
+from coterie.serving.replicas.model_files import LOAD, ModelFiles
 from coterie.serving.replicas.wire import Frames, Request, response_frames
-from coterie.stages.processes import read_parent as read_parent
-from coterie.transport.data.calls import CallAnswerer, send_part
-
-LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error responses
-
-
-def run_child_replica(app: ServingApp, name: str) -> None:
-    """Handle the requests that the parent process forwards, until this process exits."""
-    address, key = read_parent()
-    about = orjson.dumps(
-        {"model": app.model.name, "version": app.model.version, "chat": can_chat(app.model)}
-    )
-
-    async def run() -> None:
-        async with ending_on_hang() as app.on_hang:
-            await CallAnswerer(address, key, name, [about]).run(partial(respond, app))
-
-    with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # uvloop, if it is installed
-        runner.run(run())
+from coterie.stages.wire import Message
+from coterie.stages.worker import StageContext, command
+from coterie.transport.data.calls import send_part
 
 
-@asynccontextmanager
-async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
-    """Yield an `on_hang` callback that exits the context, since only a restart fixes a hang."""
+class Replica:
+    """Serves `app`, or else the newest model that the server has sent."""
 
-    def on_hang(is_hung: bool) -> None:
-        deadline.reschedule(
-            asyncio.get_running_loop().time() + LAST_RESPONSES_S if is_hung else None
-        )
+    def __init__(self, context: StageContext, app: ServingApp | None = None) -> None:
+        self._context, self._app = context, app
 
-    try:
-        async with asyncio.timeout(None) as deadline:
-            yield on_hang
-    except TimeoutError:
-        raise CoterieError("This replica has ended because its model hangs.") from None
+    @property
+    def is_hung(self) -> bool:
+        """Whether the model hangs, which only a restart fixes."""
+        return self._app is not None and self._app.is_hung
+
+    @command
+    def describe(self, request: Message) -> Message:
+        """Report the model's name and version, and whether it can chat."""
+        if self._app is None:
+            return Message({"version": ""})
+        model = self._app.model
+        return Message({"name": model.name, "version": model.version, "chat": can_chat(model)})
+
+    async def load(self, files: ModelFiles) -> None:
+        """Switch to another model, while the current one keeps serving."""
+        offer = self._context.offer
+        job = {**offer["run"], "root": str(self._context.root)}
+        model = await asyncio.to_thread(open_sent, job, offer["model"], files)
+        if self._app is None:
+            self._app = await asyncio.to_thread(ServingApp, model, Limits(**offer["limits"]))
+        else:
+            await asyncio.to_thread(self._app.replace_model, model)
+
+    async def respond(self, frames: Frames) -> Frames:
+        """Handle a forwarded request."""
+        if bytes(frames[0]) == LOAD:
+            await self.load(ModelFiles.from_frames(frames))
+            return [b""]
+        assert self._app is not None, "only replicas with a model get requests"
+        return await respond(self._app, frames)
+
+
+def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
+    """Open a model from files that another machine sent. `options` go to `open_model`."""
+    if not files.files:
+        if (received := received_model(name, files.version)) is None:
+            raise JobError(f"The server did not send {name}. Save it in safetensors format.")
+        return replace(open_model(str(received), **options), name=name, version=files.version)
+    # Windows cannot delete weights that the model has mapped into memory.
+    with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
+        # Code is imported from next to `runs`, so that must be a private folder.
+        run = Path(folder, "runs", "sent")
+        run.mkdir(parents=True)
+        if job.keys() - {"root"}:  # A Hugging Face folder has no job.
+            (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+        opened = open_model(files.write(run), **options)
+    return replace(opened, name=name, version=files.version)
 
 
 async def respond(
@@ -58,19 +86,19 @@ async def respond(
 ) -> Frames:
     """Run a forwarded request through the application, and append the model's version."""
     request = Request.from_frames(frames)
-    start: Message = {}
+    start: dict[str, Any] = {}
     parts: list[bytes] = []
 
-    async def receive() -> Message:
+    async def receive() -> dict[str, Any]:
         return {"type": "http.request", "body": request.body, "more_body": False}
 
-    async def send(message: Message) -> None:
+    async def send(message: Mapping[str, Any]) -> None:
         if message["type"] == "http.response.start":
             start.update(message)
         else:
             parts.append(message.get("body", b""))
 
-    scope: Message = {"type": "http", "method": request.method, "path": request.path}
+    scope: dict[str, Any] = {"type": "http", "method": request.method, "path": request.path}
     if request.path.rstrip("/") in GENERATION_PATHS:
         scope[EMIT] = lambda data, record: send_part([data, record])
     await app({**scope, "headers": request.headers}, receive, send)

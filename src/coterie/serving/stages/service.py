@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
 
 from torch import Tensor
 
@@ -23,7 +22,7 @@ from coterie.serving.stages.pipeline import Pipeline, with_batching
 from coterie.serving.stages.planning_loop import Keeper, together
 from coterie.serving.stages.stage import write_order
 from coterie.stages.open_pool import PoolSettings, open_pool
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
+from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed, only_losses
 from coterie.stages.wire import Message
 from coterie.transport.data.calls import CallLost
 
@@ -186,7 +185,7 @@ async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], 
 
 @dataclass(frozen=True)
 class StageService:
-    """Opens a pool of pipelines. See `ReplicaService` for `on_first` and `on_change`."""
+    """Opens a pool of pipelines. `on_first` gets the model's name and version."""
 
     agents: PoolSettings
     settings: StageSettings
@@ -198,18 +197,12 @@ class StageService:
     async def open(self) -> AsyncIterator[ReplicaPool]:
         """Yield a pool that is ready or waits for machines, or raise `JobError` if it fails."""
         weights, soon = self.newer.open_newest(), asyncio.get_running_loop().call_soon_threadsafe
-        invitations: list[Any] = []  # shown only once the server has started
-        agents = replace(self.agents, on_listen=lambda *given: invitations.append(given))
-        async with open_pool(agents, self._report_loss) as pool:
+        quiet = replace(self.agents, on_listen=lambda *_: None)  # until the server has started
+        async with open_pool(quiet, only_losses(self.on_change)) as pool:
             keeper = PipelineKeeper(pool, self.settings, weights, self.on_change)
             async with keeper.running() as keeping:
                 self.on_first(self.settings.outline.model.name, weights.version)
-                for endpoint, key in invitations:
-                    self.agents.on_listen(endpoint, key)
+                self.agents.on_listen(pool.endpoint, self.agents.keys.join_key)
                 keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs
                 with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
                     yield keeper.pool
-
-    def _report_loss(self, name: str, state: str, reason: str) -> None:
-        if state == "lost":  # The keeper reports a new machine together with its measurements.
-            self.on_change(name, state, reason)

@@ -22,9 +22,9 @@ from zmq.auth.asyncio import AsyncioAuthenticator
 from coterie.errors import CoterieError, JoinError
 from coterie.transport.control import tcp
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import LINGER_MS
+from coterie.transport.control.channel import COORDINATOR_TIMEOUT_S, LINGER_MS
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
-from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.port_forwarder import (
     LOOPBACK,
     cancel_all,
@@ -36,10 +36,11 @@ from coterie.transport.data.relay import BUFFER_BYTES, split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
 RECONNECT_MS = 100
-SERVER_TIMEOUT_S = 60.0  # without a connection, after which the callee gives up
+SERVER_TIMEOUT_S = COORDINATOR_TIMEOUT_S  # without a connection, after which the callee gives up
 # These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
+REJOIN = b"\1"  # Like GOODBYE, but the callee should join again.
 PART = b"+"  # follows the number of a call that has not ended yet
 PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responds
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
@@ -60,10 +61,15 @@ class CallLost(CoterieError):
         self.name, self.was_sent = name, was_sent
 
 
+class ServerLost(JoinError):
+    """No server has responded for `SERVER_TIMEOUT_S`."""
+
+
 class CallServer:
     """Calls the processes that have connected with an admitted key, within one event loop.
 
     `on_ready` receives a process's name and its description of itself. `on_gone` receives the name.
+    With `keys`, the callees of an earlier server can still connect.
 
     >>> from coterie.transport.control.keys import CoordinatorKeys
     >>> async def add(frames):
@@ -86,12 +92,14 @@ class CallServer:
         admission: Admission,
         on_ready: Callable[[str, Buffers], object],
         on_gone: Callable[[str], object] = lambda name: None,
+        keys: CoordinatorKeys | None = None,
     ) -> None:
         self._on_ready, self._on_gone = on_ready, on_gone
         self._open: dict[str, dict[bytes, asyncio.Future[Buffers]]] = {}  # by name and number
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
-        public_key, secret_key = zmq.curve_keypair()
+        keys = keys or CoordinatorKeys.make()
+        public_key, secret_key = keys.join_key.server_public, keys.server_secret
         self._context = AsyncContext()
         self._authenticator = AsyncioAuthenticator(self._context)
         self._authenticator.start()
@@ -141,13 +149,22 @@ class CallServer:
             if not answer.done():
                 answer.set_exception(CallLost(name, was_sent=True))
 
-    async def close(self) -> None:
+    def ask_to_rejoin(self, name: str) -> None:
+        """Tell a process that an earlier server has admitted to join again."""
+        self._tasks.append(asyncio.create_task(self._ask_to_rejoin(name)))
+
+    async def _ask_to_rejoin(self, name: str) -> None:
+        await self._send(name, [REJOIN])
+        self.forget(name)
+
+    async def close(self, ends_callees: bool = True) -> None:
         """Fail all open calls and close the port. Calling it again does nothing."""
         if self._router.closed:
             return
         await cancel_all(*self._tasks)
         for name in list(self._open):
-            await self._send(name, [GOODBYE])
+            if ends_callees:
+                await self._send(name, [GOODBYE])
             self.forget(name)
         self._router.disable_monitor()
         self._authenticator.stop()
@@ -205,7 +222,9 @@ class CallAnswerer:
     def __init__(
         self, address: str, key: JoinKey, name: str, about: Frames = (), forwarder: str = ""
     ) -> None:
-        self._endpoint, server_public = split_address(address)
+        endpoint, server_public = split_address(address)
+        self._endpoint = forwarder or endpoint
+        self.should_rejoin = False  # whether `run` has ended because the server was restarted
         self._about = about
         self._context = AsyncContext()
         self._dealer = dealer = _configure(self._context.socket(zmq.DEALER))
@@ -213,7 +232,7 @@ class CallAnswerer:
         dealer.curve_serverkey = server_public
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         self._handshakes = HandshakeMonitor(dealer)
-        tcp.connect(dealer, forwarder or self._endpoint)
+        tcp.connect(dealer, self._endpoint)
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:
@@ -246,7 +265,7 @@ class CallAnswerer:
                         f"The server at {self._endpoint} refused this key. Copy its join.key again."
                     )
         except TimeoutError:
-            raise JoinError(
+            raise ServerLost(
                 f"No server has responded at {self._endpoint} for {SERVER_TIMEOUT_S:.0f} s. Check "
                 "the address and that the server is running."
             ) from None
@@ -254,7 +273,8 @@ class CallAnswerer:
     async def _receive(self, answer: Answer) -> None:
         while True:
             number, *frames = await self._dealer.recv_multipart(copy=False)
-            if number.bytes == GOODBYE:
+            if number.bytes in (GOODBYE, REJOIN):
+                self.should_rejoin = number.bytes == REJOIN
                 return
             if number.bytes != READY:
                 buffers = join_frames([frame.buffer for frame in frames])

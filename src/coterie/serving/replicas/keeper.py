@@ -1,0 +1,132 @@
+"""Routes requests to the agents of a pool that hold the whole model, and keeps them up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any
+
+from coterie.errors import CoterieError, quoted
+from coterie.serving.loading.source import Source
+from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
+from coterie.serving.replicas.invitation import Invitation
+from coterie.serving.replicas.model_files import ModelFiles
+from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.wire import Frames
+from coterie.stages.open_pool import PoolSettings, open_pool
+from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, only_losses
+from coterie.stages.wire import FORWARDED, REPLICA
+from coterie.transport.control.port_forwarder import cancel_all
+from coterie.transport.data.calls import CallLost
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+@asynccontextmanager
+async def open_replicas(
+    settings: PoolSettings,
+    on_first: Callable[[str, str, bool], object] = lambda name, version, can_chat: None,
+    on_change: OnChange = lambda name, state, reason: None,
+    invitation: Invitation | None = None,
+) -> AsyncIterator[ReplicaPool]:
+    """Yield the replicas once one is ready, or raise `JobError` if the model cannot be opened."""
+    quiet = replace(settings, service=REPLICA, needs_all=False, on_listen=lambda *_: None)
+    async with open_pool(quiet, only_losses(on_change)) as agents:
+        keeper = ReplicaKeeper(agents, on_change, invitation)
+        keeping = asyncio.create_task(keeper.keep())
+        try:
+            model = await keeper.first_model
+            on_first(model["name"], model["version"], model["chat"])
+            settings.on_listen(agents.endpoint, settings.keys.join_key)
+            yield keeper.pool
+        finally:
+            await cancel_all(keeping)
+
+
+class ReplicaKeeper:
+    """Follows each agent in a task of its own, so that a slow transfer delays no other replica."""
+
+    def __init__(
+        self, agents: AgentPool, on_change: OnChange, invitation: Invitation | None
+    ) -> None:
+        self.pool = ReplicaPool(self._call)
+        self.first_model: asyncio.Future[dict[str, Any]] = asyncio.Future()
+        self._agents, self._on_change, self._invitation = agents, on_change, invitation
+        self._ready: dict[str, RemoteAgent] = {}
+
+    async def keep(self) -> None:
+        """Follow the agents until this task is cancelled."""
+        tasks: dict[RemoteAgent, asyncio.Task[None]] = {}
+        try:
+            while True:
+                self._agents.changed.clear()
+                for agent in [each for each in tasks if each.is_lost]:
+                    self._leave(agent)
+                    tasks.pop(agent).cancel()
+                for agent in set(self._agents.agents.values()) - tasks.keys():
+                    tasks[agent] = asyncio.create_task(self._follow(agent))
+                await self._agents.changed.wait()
+        finally:
+            await cancel_all(*tasks.values())
+
+    async def _call(self, name: str, request: Frames, *on_part: object) -> Frames:
+        agent = self._ready[name]
+        try:
+            if agent.is_lost:
+                raise CallLost(name, was_sent=False)
+            return await agent.send([FORWARDED, *request], *on_part)
+        finally:
+            if agent.is_lost:  # The retry chooses a replica before `keep` runs again.
+                self._leave(agent)
+
+    async def _follow(self, agent: RemoteAgent) -> None:
+        pause_s, version = CHECK_S, ""
+        while True:
+            try:
+                version = await self._update(agent, version or await self._version_of(agent))
+                pause_s = CHECK_S
+            except (CoterieError, OSError) as error:
+                if agent.is_lost:
+                    return
+                pause_s = min(2 * pause_s, MAX_CHECK_S)
+                _LOGGER.warning(
+                    "%s could not load the weights (%s). The server tries again in %.0f s.",
+                    *(agent.name, quoted(error), pause_s),
+                )
+            if version and not agent.is_lost and agent.name not in self._ready:
+                self._ready[agent.name] = agent
+                self.pool.join(agent.name)
+                self._on_change(agent.name, "ready", "")
+            await asyncio.sleep(pause_s)
+
+    async def _version_of(self, agent: RemoteAgent) -> str:
+        model = (await agent.call("replica.describe")).values
+        if model["version"] and not self.first_model.done():
+            self.first_model.set_result(model)
+        return str(model["version"])
+
+    async def _update(self, agent: RemoteAgent, version: str) -> str:
+        if agent.is_local or self._invitation is None:  # It watches the run folder itself.
+            return version
+        source, step = self._invitation.source, self._invitation.step
+        if source.newest_version(step) in ("", version):
+            return version
+        return await send_weights(source, step, agent)
+
+    def _leave(self, agent: RemoteAgent) -> None:
+        if self._ready.get(agent.name) is agent:
+            del self._ready[agent.name]
+            self.pool.leave(agent.name)
+
+
+async def send_weights(source: Source, step: str, agent: RemoteAgent) -> str:
+    """Make a replica load the newest weights, and return their version."""
+    if source.is_huggingface:  # The replica fetches it, and keeps it in its cache.
+        files = ModelFiles(source.newest_version(), "", {})
+    else:
+        files = await asyncio.to_thread(ModelFiles.read, source, step)
+    await agent.send([FORWARDED, *files.frames()])
+    return files.version
