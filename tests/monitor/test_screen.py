@@ -149,7 +149,7 @@ def test_progress_is_shown_against_each_limit(run: Event, progress: Event, text:
 def test_a_metric_that_becomes_nan_replaces_its_last_value() -> None:
     scores = [{"kind": "scores", "metrics": {"f1": value}} for value in (0.7, None)]
     assert "f1 NaN" in text_of(state_of(*scores))
-    assert summary_rows({"metrics": {"f1": None}}) == [("result", "f1 NaN")]
+    assert summary_rows({"metrics": {"f1": None}}) == [("result", "f1 NaN (last evaluation)")]
 
 
 @pytest.mark.parametrize("log", sorted(Path(__file__).parents[1].glob("compat/**/events.jsonl")))

@@ -36,6 +36,7 @@ from coterie.runs.log.event_text import (
 )
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
+INTERVAL_FRACTION, MAX_INTERVAL_S = 0.2, 600.0
 # The planner's measurements, which only `coterie logs` prints.
 DETAIL_KINDS = frozenset({"link", "measured", "outcome", "term", "window"})
 BAR_INTERVAL_S = 10.0  # between the states of a script's progress bar in plain output
@@ -314,7 +315,10 @@ class LiveScreen:
 
 
 class PlainScreen:
-    """Prints events as lines. Frequent kinds appear at most once in `every_s` of event time.
+    """Prints events as lines. Frequent kinds appear less and less often, to keep logs short.
+
+    Their interval starts at `every_s` of event time. It grows to a fifth of the time since the
+    first event of the kind, but never beyond ten minutes.
 
     >>> import sys
     >>> PlainScreen(sys.stdout).show({"kind": "error", "time_s": 1.0, "text": "out of memory"})
@@ -322,20 +326,37 @@ class PlainScreen:
     """
 
     def __init__(self, file: IO[str], every_s: float = 2.0) -> None:
-        self._file, self._every_s = file, every_s
-        self._state, self._next_s = ScreenState(), dict.fromkeys(FREQUENT_KINDS, -math.inf)
+        self._file, self._state = file, ScreenState()
+        self._min_interval_s = dict.fromkeys(FREQUENT_KINDS, every_s)
+        self._min_interval_s |= {"script_progress": BAR_INTERVAL_S, "checkpoint": 0.0}
+        self._first_s, self._next_s = dict[str, float](), dict[str, float]()
+        self._unshown_checkpoint: Event | None = None
 
     def show(self, event: Event) -> None:
         self._state = self._state.after(event)
-        time_s, kind = number_of(event, "time_s") or 0.0, text_of(event, "kind")
-        if kind in DETAIL_KINDS or time_s < self._next_s.get(kind, -math.inf):
+        kind = text_of(event, "kind")
+        if kind in DETAIL_KINDS or (kind == "script_progress" and not text_of(event, "text")):
             return
-        if kind == "script_progress":
-            if not text_of(event, "text"):
-                return
-            self._next_s[kind], event = time_s + BAR_INTERVAL_S, {**event, "kind": "said"}
-        elif kind in self._next_s:
-            self._next_s[kind] = time_s + self._every_s
+        is_due = self._take_turn(kind, number_of(event, "time_s") or 0.0)
+        if kind == "checkpoint":
+            self._unshown_checkpoint = None if is_due else event
+        elif kind in ("stopped", "summary", "error") and self._unshown_checkpoint:
+            self._print(self._unshown_checkpoint)
+            self._unshown_checkpoint = None
+        if is_due:
+            self._print({**event, "kind": "said"} if kind == "script_progress" else event)
+
+    def _take_turn(self, kind: str, time_s: float) -> bool:
+        """Return whether an event is printed, and if so, start the next interval of its kind."""
+        if time_s < self._next_s.get(kind, -math.inf):
+            return False
+        if kind in self._min_interval_s:
+            elapsed_s = time_s - self._first_s.setdefault(kind, time_s)
+            interval_s = min(INTERVAL_FRACTION * elapsed_s, MAX_INTERVAL_S)
+            self._next_s[kind] = time_s + max(interval_s, self._min_interval_s[kind])
+        return True
+
+    def _print(self, event: Event) -> None:
         for line in plain_lines(self._state, event):
             print(line, file=self._file, flush=True)
 

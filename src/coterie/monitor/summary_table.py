@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from coterie.config.task_specs import TEST_LOSS
 from coterie.runs.log.event_text import (
     Event,
     describe_best,
@@ -26,9 +25,9 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     """Return the non-empty rows of the summary as pairs of heading and text.
 
     >>> summary_rows({"seconds": 12, "metrics": {"accuracy": 0.971}, "kills_survived": 1})
-    [('result', 'accuracy 0.971, after 12.0 s'), ('failures', '1 agent failure')]
+    [('result', 'accuracy 0.971 (last evaluation), after 12.0 s'), ('failures', '1 agent failure')]
     """
-    scores = {"accuracy": number_of(summary, "accuracy"), **metrics_of(summary)}
+    result, last = _score_texts(summary)
     texts = {
         n: _VALUE_TEXTS[n](v) for n in _VALUE_TEXTS if (v := number_of(summary, n)) is not None
     }
@@ -46,9 +45,9 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     knowledge_keys = ("handed_over", "lessons_taken", "lessons_refused")
     sent_bytes = numbers_of(summary, "published_bytes")
     rows = {
-        "result": [f"{k} {format_number(v)}" for k, v in scores.items() if v is not None]
-        + [texts.get("seconds", "")],
+        "result": [result, texts.get("seconds", "")],
         "best": [_best_text(best) for best in summary.get("best") or ()],
+        "last": [last],
         "knowledge": [texts.get(name, "") for name in knowledge_keys]
         + [f"{format_number(num / 1e6)} MB of {method}" for method, num in sent_bytes.items()],
         "guests": _guest_texts(summary),
@@ -74,12 +73,23 @@ def _guest_texts(summary: Event) -> list[str]:
     return [*texts, f"{format_number(num_refused)} messages refused" if num_refused else ""]
 
 
+def _score_texts(summary: Event) -> tuple[str, str]:
+    """Describe the weights that predictions use, and the last evaluation if it differs."""
+    last = _metrics_text({"accuracy": number_of(summary, "accuracy"), **metrics_of(summary)})
+    best = summary.get("best") or []
+    if len(best) != 1 or _first_task(summary) or not metrics_of(best[0]):
+        return last and f"{last} (last evaluation)", ""
+    order = dict.fromkeys(["accuracy", *metrics_of(summary)])
+    used = _metrics_text({**order, **metrics_of(best[0])})
+    return f"{used} (best weights)", "" if last == used else last
+
+
+def _metrics_text(metrics: Mapping[str, float | None]) -> str:
+    return ", ".join(f"{k} {format_number(v)}" for k, v in metrics.items() if v is not None)
+
+
 def _best_text(best: Event) -> str:
-    """Describe the best weights. A loss says little, so their other metrics follow it."""
-    text = f"{describe_best(best)} ({Path(text_of(best, 'path')).name})"
-    metrics = metrics_of(best) if text_of(best, "metric") == TEST_LOSS else {}
-    others = [f"{k} {format_number(v)}" for k, v in metrics.items() if k != TEST_LOSS]
-    return f"{text}, with {', '.join(others)}" if others else text
+    return f"{describe_best(best)} ({Path(text_of(best, 'path')).name})"
 
 
 def load_lines(summary: Event) -> list[str]:
