@@ -46,6 +46,7 @@ def exported_name(name: str) -> str:
 # Names below `coterie`, by section. Methods to document follow a colon, and `*` stands for all.
 API = {
     "Training": "train federate load launch.result.RunResult:* load_job Job",
+    "Language models": "finetune generate",
     "Your own loop": "join shared_dataset scripts.user_loop.api.ScriptAgent:*",
     "Tasks": "Supervised MultiTask:alone Prototypes Autoencoder:anomaly Contrastive:embed Clusters "
     "KMeans GaussianMixture PerCentre",

@@ -63,6 +63,8 @@ PUBLIC = [
     "__version__",
     "chain",
     "federate",
+    "finetune",
+    "generate",
     "join",
     "load",
     "load_job",

@@ -30,6 +30,8 @@ from coterie.former_modules import add_former_modules
 from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
+    from coterie.api.finetune import finetune
+    from coterie.api.generate import generate
     from coterie.config.job import Job, load_job
     from coterie.launch.federate import federate
     from coterie.launch.train import train
@@ -105,6 +107,8 @@ __all__ = [
     "__version__",
     "chain",
     "federate",
+    "finetune",
+    "generate",
     "join",
     "load",
     "load_job",
@@ -123,11 +127,13 @@ except metadata.PackageNotFoundError:
     __version__ = "0+unknown"  # a checkout that was never installed
 
 _LAZY_NAMES = {
-    "scripts.user_loop.api": ("join",),
+    "api.finetune": ("finetune",),
+    "api.generate": ("generate",),
     "config.job": ("Job", "load_job"),
     "launch.federate": ("federate",),
     "launch.train": ("train",),
     "monitor.keras_callbacks": ("KerasCallbacks",),
+    "scripts.user_loop.api": ("join",),
     "serving.loading.load": ("load",),
     "sync.codecs": ("ErrorFeedback", "Fp16", "Int8"),
     "sync.exchange": ("Reduce",),

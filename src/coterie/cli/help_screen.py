@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator, Sequence
 from pathlib import PurePath
+from textwrap import dedent, indent
 from typing import Any
 
 from typer.core import TyperCommand, TyperGroup
@@ -105,8 +106,10 @@ def _print_help(ctx: Any) -> None:
     console.print(Text(ctx.command.get_usage(ctx), style="bold"))
     for paragraph in inspect.cleandoc(ctx.command.help or "").split("\n\n"):
         console.print()
-        is_example = paragraph.startswith(" ")
-        console.print(Text(paragraph) if is_example else Markdown(paragraph), soft_wrap=is_example)
+        if paragraph.startswith((" ", "coterie ")):
+            console.print(Text(indent(dedent(paragraph), "    ")), soft_wrap=True)
+        else:
+            console.print(Markdown(paragraph))
     width = max(len(term) for rows in sections.values() for term, _ in rows)
     for title, rows in sections.items():
         table = Table(box=None, show_header=False)

@@ -143,7 +143,7 @@ def exit_with_summary(
 def command_output(as_json: bool) -> Iterator[WriteOutput]:
     """Yield the function that prints a command's output, and report a CoterieError in one line."""
     try:
-        yield _write_json if as_json else _write_lines
+        yield _write_json if as_json else write_lines
     except CoterieError as error:
         message = print_error(str(error))
         if as_json:
@@ -158,7 +158,7 @@ def _write_json(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
         print(json.dumps(value))
 
 
-def _write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
+def write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
     for line in lines:
         print(printable_lines(line), flush=True)
 

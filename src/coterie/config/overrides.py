@@ -10,7 +10,11 @@ from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.former_names import other_name
 
-SHORT_FORMS = {"agents": "local", "best": "metric"}  # the key that a short form sets
+SHORT_FORMS = {
+    "agents": "local",
+    "best": "metric",
+    "lora": "rank",
+}  # the key that a short form sets
 
 
 def with_overrides(

@@ -1,4 +1,4 @@
-"""The result that `coterie.train` and `coterie.federate` return."""
+"""The result that `coterie.train`, `coterie.finetune` and `coterie.federate` return."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RunResult:
-    """The result of `coterie.train` or `coterie.federate`.
+    """The result of `coterie.train`, `coterie.finetune` or `coterie.federate`.
 
     Attributes:
         folder: The run folder, which `coterie.load` and the `resume` option accept.

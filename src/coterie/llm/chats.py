@@ -366,11 +366,11 @@ def _parquet_records(path: Path) -> Records:
         rows = parquet.read_table(path).to_pylist()
     except ArrowException as error:
         raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
-    return _numbered("row", [{k: _without_nulls(v) for k, v in row.items()} for row in rows])
+    return _numbered("row", [{k: without_nulls(v) for k, v in row.items()} for row in rows])
 
 
-def _without_nulls(value: Any) -> Any:
+def without_nulls(value: Any) -> Any:
     """Remove null fields, with which Parquet gives each object the fields of all other rows."""
     if isinstance(value, dict):
-        return {name: _without_nulls(each) for name, each in value.items() if each is not None}
-    return [_without_nulls(each) for each in value] if isinstance(value, list) else value
+        return {name: without_nulls(each) for name, each in value.items() if each is not None}
+    return [without_nulls(each) for each in value] if isinstance(value, list) else value

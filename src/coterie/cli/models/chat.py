@@ -23,7 +23,9 @@ from coterie.runs.log.event_text import describe_version, printable
 
 if TYPE_CHECKING:
     from coterie.cli.output import WriteOutput
+    from coterie.llm.generation.request import Sampling
     from coterie.serving.models.conversation import Conversation
+    from coterie.serving.models.language_model import LanguageModel
 
 CLEAR, EXIT = "/clear", "/exit"
 MAX_TOKENS = 1024
@@ -54,6 +56,15 @@ class ChatOptions(SplitOptions):
         typer.Option(metavar="N", min=0, help="The random seed, which makes sampling repeatable."),
     ] = None
 
+    def sampling_for(self, model: LanguageModel) -> Sampling:
+        """Return how the tokens of one response are chosen."""
+        seed = {} if self.seed is None else {"seed": self.seed}
+        return model.sampling(temperature=self.temperature, **seed)
+
+    def max_tokens_for(self, model: LanguageModel) -> int:
+        """Return the maximum length of a response."""
+        return self.max_tokens or model.max_tokens or MAX_TOKENS
+
 
 @expand_options(ChatOptions)
 def chat(
@@ -74,7 +85,10 @@ def chat(
         coterie chat support
         coterie chat support "How do I reset my password?"
     """
-    with command_output(as_json) as write_output, _open(source, options, runs) as conversation:
+    with (
+        command_output(as_json) as write_output,
+        open_conversation(source, options, runs) as conversation,
+    ):
         model = conversation.model
         if not model.tokenizer.chat_template:
             _warn(f"{model.name} has no chat template, so it may not have learned to chat.")
@@ -96,7 +110,7 @@ def chat(
 
 
 @contextmanager
-def _open(source: str, options: ChatOptions, runs: Path) -> Iterator[Conversation]:
+def open_conversation(source: str, options: ChatOptions, runs: Path) -> Iterator[Conversation]:
     """Load the model in this process or on agents, and start a conversation."""
     options.check()
     if ignored := options.use_keys.keys() & PREDICTION_KEYS:
@@ -136,9 +150,8 @@ def _respond(
     conversation: Conversation, text: str, options: ChatOptions, write_json: WriteOutput | None
 ) -> None:
     """Print the response as it is generated, or as one line of JSON."""
-    model, seed = conversation.model, {} if options.seed is None else {"seed": options.seed}
-    sampling = model.sampling(temperature=options.temperature, **seed)
-    max_tokens = options.max_tokens or model.max_tokens or MAX_TOKENS
+    model = conversation.model
+    sampling, max_tokens = options.sampling_for(model), options.max_tokens_for(model)
     request, num_forgotten = conversation.ask(text, sampling, max_tokens)
     if num_forgotten:
         _warn(f"The context is full, so the model forgets the {num_forgotten} oldest messages.")

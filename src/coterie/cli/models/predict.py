@@ -151,7 +151,8 @@ class ExportFormat(StrEnum):
 def export(
     source: Source,
     to: Annotated[
-        ExportFormat, typer.Option(metavar="|".join(ExportFormat), help="The format to export to.")
+        ExportFormat,
+        typer.Option(metavar="FORMAT", help=f"The format to export to: {', '.join(ExportFormat)}."),
     ],
     options: ModelOptions = ModelOptions(),
     out: OutPath = None,

@@ -51,8 +51,9 @@ ServeOption = Annotated[
 EpsilonOption = Annotated[
     float | None,
     typer.Option(
+        metavar="EPSILON",
         help="Explain what this differential privacy budget means. This needs neither a job "
-        "nor a cluster."
+        "nor a cluster.",
     ),
 ]
 

@@ -39,9 +39,9 @@ class DataOptions:
     objective: Annotated[
         Objective | None,
         typer.Option(
-            metavar="|".join(Objective),
-            help="Whether the label of a table is a class or a number. By default, text and a few "
-            "distinct whole numbers are classes.",
+            metavar="KIND",
+            help="Whether to train a table for `classification` or `regression`. By default, text "
+            "and a few distinct whole numbers are classes.",
         ),
     ] = None
     model: Annotated[

@@ -6,7 +6,7 @@ import shlex
 import textwrap
 from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -198,24 +198,20 @@ def finetune(
     """
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
-        from coterie.config.job import load_job
-
-        prepared = _prepare(model, data, options)
-        path = write_numbered_job(prepared.values, options.overrides())
-        advice = f"To change it, edit the file and run: coterie train {path}"
-        write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
+        path, prepared = write_job(model, data, options, write_output)
         if options.dry_run:  # Otherwise, the run shows the warnings.
             warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
             write_output({"job": str(path), "warnings": prepared.notes}, warnings)
             return
-        job = options.with_invitation(load_job(path), options.changed_keys)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        comparison = _Comparison.start(job, resume_path, prepared, write_output)
+        run = Finetuning.start(path, prepared, options, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
-        run_job(job, runs, resume_path, screen, write_output, comparison.finish, options.invite)
+        run_job(run.job, runs, run.resume_path, screen, write_output, run.finish, options.invite)
 
 
-def _prepare(model: str, data: Path, options: FinetuneOptions) -> FinetuningJob:
+def write_job(
+    model: str, data: Path, options: FinetuneOptions, write_output: WriteOutput
+) -> tuple[Path, FinetuningJob]:
+    """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
     from coterie.launch.finetune import finetuning_job
 
@@ -226,35 +222,51 @@ def _prepare(model: str, data: Path, options: FinetuneOptions) -> FinetuningJob:
         raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
     for package in ("transformers", *([] if options.full else ["peft"])):
         require_package(package, "coterie finetune")
-    return finetuning_job(job_name(data), task, overrides)
+    prepared = finetuning_job(job_name(data), task, overrides)
+    path = write_numbered_job(prepared.values, overrides)
+    advice = f"To change it, edit the file and run: coterie train {path}"
+    write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
+    return path, prepared
 
 
 @dataclass(frozen=True)
-class _Comparison:
-    """Shows the responses to a held-out prompt before and after training."""
+class Finetuning:
+    """A job that is ready to run, and its responses to a held-out prompt before and after."""
 
+    job: Job
+    resume_path: Path | None
     prepared: FinetuningJob
-    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
     write_output: WriteOutput
+    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
     serve_options: list[str] | None = None  # for a model that is split
 
     @classmethod
     def start(
-        cls, job: Job, resume_path: Path | None, prepared: FinetuningJob, write_output: WriteOutput
-    ) -> _Comparison:
+        cls,
+        path: Path,
+        prepared: FinetuningJob,
+        options: FinetuneOptions,
+        runs: Path,
+        write_output: WriteOutput,
+    ) -> Finetuning:
+        """Load the job file, and show the base model's response."""
+        from coterie.config.job import load_job
         from coterie.launch.finetune import response_before
         from coterie.launch.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
 
+        job = options.with_invitation(load_job(path), options.changed_keys)
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        run = cls(job, resume_path, prepared, write_output, {})
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         if is_split(job, saved):
-            return cls(prepared, {}, write_output, _serve_options(job))
+            return replace(run, serve_options=_serve_options(job))
         if job.agents.local == 0 or job.engine.kind != "local":
-            return cls(prepared, {}, write_output)
+            return run
         write_output(None, ["Loading the model. The first download can take several minutes."])
         texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
         write_output(None, _labelled(texts))
-        return cls(prepared, texts, write_output)
+        return replace(run, texts=texts)
 
     def finish(self, run_folder: Path) -> dict[str, Any]:
         """Show the trained model's response, and return more fields for the JSON summary."""

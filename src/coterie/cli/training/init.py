@@ -46,6 +46,16 @@ TaskOption = Annotated[
 ]
 
 
+KindOption = Annotated[
+    InitKind,
+    typer.Option(
+        metavar="|".join(InitKind),
+        help="The kind of task. For reinforcement learning, `--task` names a Gymnasium "
+        "environment or MODULE:CLASS, and defaults to CartPole.",
+    ),
+]
+
+
 @expand_options(DataOptions)
 def init(
     path: Annotated[
@@ -56,14 +66,7 @@ def init(
     ] = Path("job.yaml"),
     task: TaskOption = "",
     data_options: DataOptions = DataOptions(),
-    kind: Annotated[
-        InitKind,
-        typer.Option(
-            metavar="|".join(InitKind),
-            help="The kind of task. For reinforcement learning, `--task` names a Gymnasium "
-            "environment or MODULE:CLASS, and defaults to CartPole.",
-        ),
-    ] = (InitKind.SUPERVISED),
+    kind: KindOption = (InitKind.SUPERVISED),
     overrides: Overrides = None,
     schema: Annotated[
         str,
@@ -154,7 +157,10 @@ def _write_agent(path: Path, task: str, overrides: Sequence[str], schema: str) -
 
 def schema(
     file: Annotated[
-        SchemaKind, typer.Argument(help="The kind of file whose schema is printed.")
+        SchemaKind,
+        typer.Argument(
+            metavar="|".join(SchemaKind), help="The kind of file whose schema is printed."
+        ),
     ] = (SchemaKind.JOB),
     as_json: AsJson = False,
 ) -> None:

@@ -301,7 +301,7 @@ def run_job(
         from coterie.launch.choose_trainer import launch
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
-        with screen as shown, _showing_how_to_join(job, invites, shown, write_output) as show:
+        with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
             result = launch(job, runs=runs, resume=resume_path, show=show)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
@@ -311,7 +311,7 @@ def run_job(
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
 
 
-def _showing_how_to_join(
+def showing_how_to_join(
     job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
 ) -> AbstractContextManager[EventCallback]:
     """Add invitation codes, or else the address and key, to the events on the screen."""
@@ -594,7 +594,7 @@ def federate(
         from coterie.launch.federate import launch_federation
 
         with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:
-            joining = _showing_how_to_join(job, options.invite, on_screen, write_output)
+            joining = showing_how_to_join(job, options.invite, on_screen, write_output)
             with nullcontext(on_screen) if options.simulate else joining as show:
                 result = launch_federation(job, options.simulate, runs, resume, show)
         if result.exit_code and (command := result.resume_command):

@@ -134,7 +134,7 @@ class LanguageModel(TextGenerator):
         if INPUT not in inputs or self.needs_generate or self.start_engine():
             return None
         sampling, max_tokens = self.sampling(temperature=0.0), self.default_max_tokens
-        requests = [self._text_request(as_text(raw)) for raw in inputs[INPUT]]
+        requests = [self.text_request(as_text(raw)) for raw in inputs[INPUT]]
         for request in requests:
             self.engine.limits.check(request)
         return [replace(each, sampling=sampling, max_tokens=max_tokens) for each in requests]
@@ -154,7 +154,7 @@ class LanguageModel(TextGenerator):
 
     def generate(self, requests: Sequence[Request]) -> list[str]:
         """Return the text of each response, and warn about those that are cut off."""
-        responses = self._generate(requests)
+        responses = self.run_requests(requests)
         num_cut = sum(outputs[-1].finish_reason == "length" for outputs in responses)
         if num_cut and self.applies_template:
             _LOGGER.warning(
@@ -166,7 +166,7 @@ class LanguageModel(TextGenerator):
 
     def encode(self, texts: list[str]) -> Any:
         """Pad the prompts for `generate`, without changing the tokenizer that threads share."""
-        prompts = [self._text_request(text).prompt for text in texts]
+        prompts = [self.text_request(text).prompt for text in texts]
         length, padding = max(map(len, prompts)), self.special_tokens()["pad_token_id"]
         rows = {
             TOKENS: [[padding] * (length - len(each)) + [*each] for each in prompts],
@@ -174,12 +174,14 @@ class LanguageModel(TextGenerator):
         }
         return {name: torch.tensor(v, device=device_of(self.module)) for name, v in rows.items()}
 
-    def _text_request(self, text: str) -> Request:
+    def text_request(self, text: str) -> Request:
+        """Return a request that responds to a text, or else continues it."""
         if self.applies_template and text:
             return self.chat_request([{"role": "user", "content": text}])
         return Request(self.tokenize(text))
 
-    def _generate(self, requests: Sequence[Request]) -> list[list[Output]]:
+    def run_requests(self, requests: Sequence[Request]) -> list[list[Output]]:
+        """Generate all responses together, and return the outputs of each."""
         responses: dict[int, list[Output]] = {self.engine.add(each): [] for each in requests}
         try:
             while self.engine.num_requests:

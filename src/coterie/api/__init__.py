@@ -1,0 +1,1 @@
+"""The Python functions that do what a command does, with the same options and checks."""

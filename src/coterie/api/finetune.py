@@ -1,0 +1,154 @@
+"""Implements `coterie.finetune`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Literal, TypedDict, Unpack
+
+from pydantic import Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
+
+from coterie.api.options import checked_options
+from coterie.cli.inspection.dashboard import SCREEN_HEADER, showing_run
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, write_lines
+from coterie.cli.training.finetune import FinetuneOptions, Finetuning, write_job
+from coterie.cli.training.train import showing_how_to_join
+from coterie.config.yaml_io import write_inline
+from coterie.errors import JobError
+from coterie.launch.choose_trainer import launch
+from coterie.launch.result import RunResult
+from coterie.llm.chat_files import saved_records
+from coterie.monitor.error_lines import print_error
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import EventCallback
+
+DEFAULT_NAME = "finetuned"  # for data that has no file name
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `finetune`."""
+
+    name: str
+    epochs: PositiveFloat
+    steps: PositiveInt
+    lora: PositiveInt
+    full: bool
+    batch: PositiveInt
+    lr: PositiveFloat
+    max_length: Annotated[int, Field(ge=2)]
+    validation: Any
+    seed: int
+    bits: Literal[32, 16, 8, 4]
+    trust_remote_code: bool
+    agents: NonNegativeInt
+    stages: PositiveInt
+    memory: str
+    speeds: Sequence[float]
+    strategy: str
+    exact: bool
+    invite: bool
+    share_data: bool
+    backup_on: str
+    encrypt: bool
+    dashboard: bool
+    overrides: Mapping[str, JsonValue]
+    runs: str | Path
+    resume: bool | str | Path
+    show: EventCallback
+
+
+def finetune(model: str | Path, data: Any, **options: Unpack[Options]) -> RunResult:
+    """Fine-tune a language model on conversations or texts, as `coterie finetune` does.
+
+    The job file NAME.yaml is written into the working directory. Records that are in memory are
+    saved beside it as JSON Lines, so that agents can read them and the run can be resumed.
+
+    Args:
+        model: A name on the Hugging Face Hub, or a model folder.
+        data: A file, a list of records, a `datasets.Dataset` or a `pandas.DataFrame`. A record is a
+            text, a list of messages, or a dictionary in one of the forms that the command reads.
+        **options: The keyword arguments below, and these options of the command: `name`, `epochs`,
+            `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`,
+            `trust_remote_code`, `agents`, `stages`, `memory`, `speeds`, `strategy`, `exact`,
+            `invite`, `share_data`, `backup_on`, `encrypt`, `dashboard` and `runs`. An option that
+            is None has its default.
+
+    Keyword Args:
+        validation: The fraction of the records to hold out, or records in any form of `data`.
+        overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
+        resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
+        show: A function that is called with each event, instead of showing progress on the screen.
+
+    Returns:
+        The run's folder, exit code and summary. Pass it to `coterie.generate`. Check `exit_code`,
+        because a run that fails or is interrupted after it has started also returns a result.
+
+    Raises:
+        JobError: If the model, a record or an option is invalid.
+    """
+    given = checked_options("coterie.finetune", options, Options)
+    runs, show = Path(given.pop("runs", DEFAULT_RUNS_FOLDER)), given.pop("show", None)
+    if not isinstance(model, str | os.PathLike):
+        raise JobError(
+            f"`model` is a {type(model).__name__}, but must be a name on the Hub or a folder. Save "
+            "the model and its tokenizer with `save_pretrained`, and pass their folder."
+        )
+    if show is not None and given.get("dashboard"):
+        raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
+    write_output = write_lines if show is None else _write_warnings
+    with ExitStack() as files:
+        if not isinstance(data, str | os.PathLike):
+            data = files.enter_context(saved_records(data, "data"))
+            given.setdefault("name", DEFAULT_NAME)
+        if not isinstance(given.get("validation", ""), str | os.PathLike | int | float):
+            saved = saved_records(given["validation"], "validation")
+            given["validation"] = files.enter_context(saved)
+        flags = _command_options(given)
+        path, prepared = write_job(os.fspath(model), Path(data), flags, write_output)
+    return _train(Finetuning.start(path, prepared, flags, runs, write_output), flags, runs, show)
+
+
+def _command_options(given: dict[str, Any]) -> FinetuneOptions:
+    if "validation" in given:
+        given["validation"] = str(given["validation"])
+    if "speeds" in given:
+        given["speeds"] = ",".join(map(str, given["speeds"]))
+    if not isinstance(given.get("resume", False), bool):
+        given["resume_from"] = Path(given.pop("resume"))
+    keys = [f"{key}={write_inline(value)}" for key, value in given.pop("overrides", {}).items()]
+    no_encrypt = not given.pop("encrypt", True)
+    return FinetuneOptions(**given, changed_keys=keys, no_encrypt=no_encrypt)
+
+
+def _train(
+    run: Finetuning, flags: FinetuneOptions, runs: Path, show: EventCallback | None
+) -> RunResult:
+    own_screen = showing_run(write_lines, flags.dashboard, as_json=False)
+    with (
+        own_screen if show is None else nullcontext(partial(_pass_on, show)) as on_screen,
+        showing_how_to_join(run.job, flags.invite, on_screen, write_lines) as on_event,
+    ):
+        result = launch(run.job, runs, run.resume_path, on_event)
+    if result.exit_code == 0:
+        return replace(result, summary={**result.summary, **run.finish(result.folder)})
+    if argument := result.resume_argument:
+        run.write_output(None, [f"to resume: coterie.finetune(..., {argument})"])
+    if show is None and "error" in result.summary:
+        print_error(str(result.summary["error"]))
+    return result
+
+
+def _pass_on(show: EventCallback, event: dict[str, Any]) -> None:
+    if event["kind"] != SCREEN_HEADER:
+        show(event)
+
+
+def _write_warnings(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
+    for line in lines:
+        if line.startswith(WARNING_PREFIX):
+            print(line, file=sys.stderr)

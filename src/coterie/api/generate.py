@@ -1,0 +1,128 @@
+"""Implements `coterie.generate`."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, TypedDict, Unpack, overload
+
+from pydantic import NonNegativeFloat, NonNegativeInt, PositiveInt
+
+from coterie.api.options import checked_options
+from coterie.cli.models.chat import ChatOptions, open_conversation
+from coterie.cli.output import DEFAULT_RUNS_FOLDER
+from coterie.errors import EXIT_FAILED, JobError
+from coterie.launch.result import RunResult
+from coterie.llm.chat_template import check_messages, check_text
+from coterie.serving.models.language_model import LanguageModel
+
+Model = RunResult | str | Path
+Prompt = str | Sequence[Mapping[str, Any]]
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of `generate`."""
+
+    system: str
+    max_tokens: PositiveInt
+    temperature: NonNegativeFloat
+    seed: NonNegativeInt
+    step: str | int
+    device: str
+    agents: PositiveInt
+    stages: PositiveInt | Literal["auto"]
+    memory: str
+    bits: Literal[32, 16, 8, 4]
+    runs: str | Path
+
+
+@overload
+def generate(model: Model, prompt: Prompt, **options: Unpack[Options]) -> str: ...  # type: ignore[overload-overlap]
+@overload
+def generate(model: Model, prompt: Sequence[Prompt], **options: Unpack[Options]) -> list[str]: ...
+def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | list[str]:
+    """Generate a language model's response to a prompt, or to each prompt of a list.
+
+    Each call loads the model, so pass many prompts together. A response does not depend on the
+    other prompts, and equal prompts with the same `seed` get equal responses.
+
+    Args:
+        model: The result of `coterie.finetune`, the name or folder of a run, a model or adapter
+            folder, or a name on the Hugging Face Hub.
+        prompt: A text, a list of messages with `role` and `content`, or a list of such prompts. A
+            text is a user's message if the model has a chat template or `system` is given.
+            Otherwise the model continues it.
+        **options: These options of `coterie chat`: `system`, `max_tokens`, `temperature`, `seed`,
+            `step`, `device`, `runs`, and for a large model `agents`, `stages`, `memory` and `bits`.
+            By default, the run's best weights generate up to 1,024 tokens greedily.
+
+    Returns:
+        The response, or a list of responses. A warning reports responses that were cut off.
+
+    Raises:
+        JobError: If a prompt or an option is invalid, or the model cannot generate text.
+    """
+    given = checked_options("coterie.generate", options, Options)
+    runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
+    given |= {name: str(given[name]) for name in ("step", "stages") if name in given}
+    flags = ChatOptions(**given)
+    if isinstance(prompt, bytes) or not isinstance(prompt, Sequence):
+        raise JobError(f"`prompt` is a {type(prompt).__name__}. Pass a text or a list.")
+    is_single = isinstance(prompt, str) or (len(prompt) > 0 and isinstance(prompt[0], Mapping))
+    prompts = [_checked(each, flags.system) for each in ([prompt] if is_single else prompt)]
+    with open_conversation(_source(model), flags, runs) as conversation:
+        texts = _respond(conversation.model, prompts, flags)
+    return texts[0] if is_single else texts
+
+
+def _source(model: object) -> str:
+    if isinstance(model, RunResult):
+        if model.exit_code == EXIT_FAILED:
+            raise JobError(
+                f"The run in {model.folder} has failed. Resume it, or pass its folder to use the "
+                f"weights that it has saved. Its error was: {model.summary.get('error')}"
+            )
+        return str(model.folder.absolute())
+    if not isinstance(model, str | os.PathLike):
+        raise JobError(
+            f"`model` is a {type(model).__name__}. Pass the result of coterie.finetune, a folder "
+            "or a name on the Hub."
+        )
+    return os.fspath(model)
+
+
+def _checked(prompt: object, system: str) -> Prompt:
+    """Validate a prompt, and add the system message to it."""
+    if isinstance(prompt, str):
+        if not check_text(prompt, "A prompt"):
+            raise JobError("A prompt is empty. Pass some text for the model to respond to.")
+        if not system:
+            return prompt
+        prompt = [{"role": "user", "content": prompt}]
+    messages = check_messages(prompt)
+    if system and messages[0]["role"] == "system":
+        raise JobError("A prompt has its own system message. Remove it, or remove `system`.")
+    return [{"role": "system", "content": system}, *messages] if system else messages
+
+
+def _respond(model: LanguageModel, prompts: Sequence[Prompt], flags: ChatOptions) -> list[str]:
+    requests, max_tokens = [], flags.max_tokens_for(model)
+    for each in prompts:
+        request = model.text_request(each) if isinstance(each, str) else model.chat_request(each)
+        model.engine.limits.check(request)
+        requests.append(replace(request, sampling=flags.sampling_for(model), max_tokens=max_tokens))
+    responses = model.run_requests(requests)
+    if num_cut := sum(outputs[-1].finish_reason == "length" for outputs in responses):
+        warnings.warn(
+            f"{num_cut} of {len(responses)} responses were cut off at {max_tokens} tokens or at "
+            "the end of the context. Raise `max_tokens` to allow longer ones.",
+            stacklevel=3,
+        )
+    texts = ["".join(output.text for output in outputs) for outputs in responses]
+    return [
+        text if isinstance(each, str) and not model.applies_template else text.lstrip()
+        for each, text in zip(prompts, texts, strict=True)
+    ]
