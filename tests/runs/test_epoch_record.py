@@ -1,11 +1,13 @@
 """One device and a split model record their epochs in the same way."""
 
 import pytest
+import torch
 
+import coterie
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
-from tests.stages.test_own_model import POINTS, assert_same, train
+from tests.stages.test_own_model import POINTS, train
 from tests.stages.threads import use_threads
 
 TASK = {**POINTS, "metrics": {"accuracy": "tests.support.federations:accuracy"}}
@@ -26,11 +28,10 @@ def test_a_run_resumes_within_an_epoch(task, tmp_path, monkeypatch):
     assert (meta["num_steps"], meta["num_epochs"], meta["free"]) == (6, 1, {"1": [[6, 10]]})
     assert values(first, "progress", "epochs")[-1] == 1.6
 
-    resumed, undisturbed = (
-        train(tmp_path, task, first.folder, **KEYS),
-        train(tmp_path, TASK, **KEYS),
-    )
-    assert_same(resumed, undisturbed)
+    resumed = train(tmp_path, task, first.folder, **KEYS)
+    undisturbed = train(tmp_path, TASK, **KEYS)
+    weights = [coterie.load(run.folder, step=12).state_dict() for run in (resumed, undisturbed)]
+    torch.testing.assert_close(*weights)
     assert values(resumed, "epoch", "steps") == [4, 8, 12]
     assert values(resumed, "committed", "last_round") == [4, 6, 8, 12]
     assert values(resumed, "scores", "steps") == [4, 6, 8, 12]

@@ -140,7 +140,7 @@ class EpochRecord:
     def epochs_done(self) -> float:
         """The number of epochs, including fractions of unfinished ones."""
         trained = (self.num_train - count_positions(spans) for spans in self._remaining.values())
-        return self.num_epochs + sum(trained) / self.num_train
+        return self.num_epochs + sum(num / self.num_train for num in trained)
 
     def _done(self, elapsed_s: float) -> dict[str, float]:
         return {"epochs": self.epochs_done, "steps": self.num_steps, "minutes": elapsed_s / 60}
