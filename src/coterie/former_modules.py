@@ -160,6 +160,7 @@ FORMER = {
     "launch.run_keys": "engines.run_keys",
     "launch.separate_tasks": "engines.in_process.separate_tasks",
     "launch.single_device": "engines.in_process.single_device",
+    "launch.split_run": ".split_loop",
     "launch.train": "engines.train",
     "machine.addresses": ".listen_address .local_address .borrowed_socket transport.control.dial",
     "machine.child_process": "engines.processes.child_process",
