@@ -325,3 +325,10 @@ def add_former_modules() -> None:
     """Let Python find the former modules wherever it finds no real one."""
     if not any(isinstance(finder, FormerModules) for finder in sys.meta_path):
         sys.meta_path.append(FormerModules())
+
+
+def former_submodule(package: str, name: str) -> ModuleType:
+    """Return a moved module for the `__getattr__` of the package that used to import it."""
+    if f"{package}.{name}".removeprefix("coterie.") not in NEW_PATHS:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")

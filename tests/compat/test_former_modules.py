@@ -6,7 +6,11 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie.config.named_code import check_named_code
+from coterie.config.user_code import read_sources
 from coterie.former_modules import MODULES
+from coterie.launch.train import reference_to
+from coterie.tasks.building.allowed_calls import check_calls
 
 SOURCES = Path(coterie.__file__).parent
 
@@ -39,3 +43,36 @@ def test_modules_of_a_former_package_are_found():
 def test_other_modules_are_still_missing():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("coterie.engines.federation.nothing")
+
+
+@pytest.mark.parametrize(
+    ("former", "current"),
+    [
+        ("agents.user_loop.api", "scripts.user_loop.api"),
+        ("agents.ranks.backend.choice", "scripts.ranks.backend.choice"),
+        ("serving.generation.load", "serving.loading.load_engine"),
+        ("tasks.language_model.task", "tasks.fine_tuning"),
+    ],
+)
+def test_a_moved_module_is_loaded_once(former, current):
+    module = importlib.import_module(f"coterie.{former}")
+    assert module is importlib.import_module(f"coterie.{current}")
+    assert module.__spec__.name == f"coterie.{current}"
+
+
+def test_a_moved_module_is_still_an_attribute_of_the_tasks(monkeypatch):
+    from coterie import tasks
+
+    monkeypatch.delitem(vars(tasks), "clusters", raising=False)
+    assert tasks.clusters.KMeans is coterie.KMeans
+    assert not hasattr(tasks, "nothing")
+
+
+@pytest.mark.parametrize("module", ["tasks.clusters", "tasks.unsupervised.clusters"])
+def test_a_job_names_a_moved_module_by_either_path(module):
+    task = dict.fromkeys(("model", "train", "test"), f"coterie.{module}:KMeans")
+    job = coterie.Job(name="x", task=task, optimizer="torch.optim:SGD", batch=1, until={"steps": 1})
+    check_named_code(job)
+    check_calls(job, (), ())
+    assert read_sources(job) == {}
+    assert reference_to(coterie.KMeans)["call"] == "coterie.tasks.clusters:KMeans"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coterie.former_modules import former_submodule
 from coterie.tasks.base import IndexedTask, NamedTask, StagedTask, Task
 from coterie.tasks.building.kinds import from_spec, validate_task
 from coterie.tasks.multi_task.tables import MISSING, Table
@@ -30,3 +31,7 @@ __all__ = [
     "from_spec",
     "validate_task",
 ]
+
+
+def __getattr__(name: str) -> object:
+    return former_submodule(__name__, name)
