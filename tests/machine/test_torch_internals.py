@@ -56,6 +56,25 @@ def test_steps_are_the_same_to_the_bit(cls, monkeypatch, restored_classes):
     assert torch.equal(trained(cls), expected)
 
 
+@pytest.mark.parametrize(
+    ("version", "is_patched"),
+    [("2.13.1+cpu", True), ("2.9.0", False), ("2.130.0", False), ("3.0.0a0+git1", False)],
+)
+def test_only_tested_releases_are_patched(version, is_patched, monkeypatch, restored_classes):
+    expected = trained(torch.optim.Adam)
+    # An earlier test may have patched this process already.
+    Optimizer.zero_grad = original = torch._disable_dynamo(inspect.unwrap(Optimizer.zero_grad))
+    monkeypatch.setattr(torch, "__version__", version)
+    defer_compiler()
+    assert (Optimizer.zero_grad is not original) == is_patched
+    assert torch.equal(trained(torch.optim.Adam), expected)
+
+
+def test_the_pinned_release_is_patched():
+    pins = (Path(__file__).parents[2] / "constraints.txt").read_text()
+    assert re.search(r"\ntorch==(\d+\.\d+)", pins)[1] in internals.DEFERRABLE_RELEASES
+
+
 PROGRAM = """
 import sys
 from coterie.machine.torch_import import import_torch

@@ -20,6 +20,8 @@ from torch.optim import Optimizer
 from torch.utils import _pytree
 
 COMPILER = "torch._dynamo"
+# The releases whose optimizers `defer_compiler` was tested with. It imitates their wrappers.
+DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
 
 Method = Callable[..., Any]
@@ -96,8 +98,10 @@ def defer_compiler() -> None:
 
     Their methods are wrapped in functions that import the compiler only to tell it what to skip.
     These wrappers are bypassed until other code imports the compiler. A wrapper that is not
-    recognised stays in place.
+    recognised stays in place, and so do all wrappers in an untested release of torch.
     """
+    if ".".join(torch.__version__.split(".")[:2]) not in DEFERRABLE_RELEASES:
+        return
     for cls in vars(torch.optim).values():
         if inspect.isclass(cls) and issubclass(cls, Optimizer):
             for name, method in list(vars(cls).items()):
