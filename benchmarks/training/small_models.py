@@ -50,6 +50,7 @@ from coterie.training.learner import ModelLearner
 CASES = ("cnn", "lstm", "transformer", "cnn+competitor")
 BATCH, NUM_EPOCHS, NUM_PLAIN_EPOCHS, NUM_TEST = 128, 4, 2, 256
 NUM_TRAIN = {"mlp": 53_248, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
+NUM_TRAIN |= {"lenet": 40_960, "wide-cnn": 12_288, "batch-norm-cnn": 20_480}
 NUM_PAIRED_STEPS, NUM_WARMUP_STEPS = 60, 10
 PLAIN_ENV = os.environ | {
     "OMP_NUM_THREADS": "1",
@@ -212,7 +213,7 @@ def compare(case: str, folder: Path, args: Any, turn: int) -> Iterator[Row]:
 
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
-    parser.add_argument("cases", nargs="*", default=CASES)
+    parser.add_argument("cases", nargs="*", default=CASES, help=f"any of {', '.join(NUM_TRAIN)}")
     parser.add_argument("--turns", type=int, default=1)
     parser.add_argument("--strategy", nargs="+", default=["auto"])
     parser.add_argument("--no-ddp", action="store_true", help="skip the runs with DDP")

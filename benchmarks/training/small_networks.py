@@ -1,4 +1,4 @@
-"""Four small Fashion-MNIST models, and a plain PyTorch loop that trains one of them.
+"""Small Fashion-MNIST models, and a plain PyTorch loop that trains one of them.
 
 `python small_networks.py KIND BATCH SAMPLES EPOCHS SEED` prints when each step ended. If
 RANK is set, the process is one of two DDP ranks, and the last number is its held-out loss.
@@ -36,6 +36,29 @@ def cnn() -> nn.Module:
     return nn.Sequential(*first, *second, *head)
 
 
+def lenet() -> nn.Module:
+    """Build a CNN whose steps are so short that the fixed costs of a round matter."""
+    first = nn.Conv2d(1, 6, 5), nn.ReLU(), nn.MaxPool2d(2)
+    second = nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2)
+    head = nn.Flatten(), nn.Linear(16 * 4 * 4, WIDTH), nn.ReLU(), nn.Linear(WIDTH, NUM_CLASSES)
+    return nn.Sequential(*first, *second, *head)
+
+
+def wide_cnn() -> nn.Module:
+    """Build a CNN with 1.6 million parameters, whose updates are costly to exchange."""
+    features = nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten()
+    head = nn.Linear(16 * 14 * 14, 512), nn.ReLU(), nn.Dropout(0.25), nn.Linear(512, NUM_CLASSES)
+    return nn.Sequential(*features, *head)
+
+
+def batch_norm_cnn() -> nn.Module:
+    """Build a deeper CNN, whose running statistics must be synchronised too."""
+    net = nn.Sequential()
+    for inputs, outputs, stride in ((1, 16, 2), (16, 16, 1), (16, 32, 2), (32, 32, 1)):
+        net.extend([nn.Conv2d(inputs, outputs, 3, stride, 1), nn.BatchNorm2d(outputs), nn.ReLU()])
+    return net.extend([nn.Flatten(), nn.Linear(32 * 7 * 7, NUM_CLASSES)])
+
+
 class Lstm(nn.Module):
     """An LSTM that reads an image row by row."""
 
@@ -63,6 +86,7 @@ class Transformer(nn.Module):
 
 
 MODELS = {"mlp": mlp, "cnn": cnn, "lstm": Lstm, "transformer": Transformer}
+MODELS |= {"lenet": lenet, "wide-cnn": wide_cnn, "batch-norm-cnn": batch_norm_cnn}
 
 
 def model(kind: str) -> nn.Module:
