@@ -265,8 +265,12 @@ def metrics() -> Iterator[str]:
 def support() -> Iterator[str]:
     yield "# What works with what"
     yield (
-        "Features can be combined unless this page says otherwise. Coterie reports an error for "
-        "the combinations below, or a warning for those that are marked as ignored."
+        "Coterie reports an error for the combinations below, or a warning for those that are "
+        "marked as ignored. A script that shared batches do not support starts again with "
+        "[real ranks](../guides/script-modes.md) if it has not taken a step yet. Limits that "
+        "depend on the model or the request are in the guides to "
+        "[split models](../guides/large-models.md), [exports](../guides/using-models.md), "
+        "[integrations](../guides/integrations.md) and [the OpenAI API](../guides/chat.md)."
     )
     for kind, rows in itertools.groupby(RESTRICTIONS.values(), lambda row: row.kind):
         yield f"## {kind}"

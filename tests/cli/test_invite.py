@@ -69,7 +69,7 @@ def test_the_live_screen_shows_the_code_on_a_short_terminal():
         ("join --stay --accept-code", "stored with each pairing"),
         ("pairings --revoke laptop", "no pairing with laptop"),
         ("federate job.yaml --simulate --invite", "no real guests"),
-        ("serve small --engine ray --invite", "Remove --invite"),
+        ("serve small --engine ray --invite", "machines from the cluster"),
     ],
 )
 def test_mistakes_are_refused_before_any_connection(command, message, tmp_path):

@@ -191,7 +191,8 @@ _SHARED_BATCHES = _group(
     Restriction(
         "trainer",
         "a trainer that generates or compares whole batches",
-        "Examples are TRL's `GRPOTrainer` and `KTOTrainer`, and those of sentence-transformers.",
+        "These include TRL's trainers for GRPO, RLOO, PPO, online DPO, KTO, BCO and distillation, "
+        "and those of sentence-transformers.",
         _REAL_RANKS,
     ),
     Restriction(
@@ -799,6 +800,74 @@ _NAMED_BLOCKS = _group(
     ),
 )
 
+_SERVERS = (
+    _group(
+        "serve",
+        "Servers",
+        lambda job: False,
+        Restriction(
+            "replicas",
+            "`--replicas` together with `--agents`",
+            "With `--agents`, the server chooses its replicas.",
+            "Remove `--replicas`.",
+        ),
+        Restriction(
+            "joining",
+            "`--use` or `--model` together with `--listen` or `--invite`",
+            "Other machines build the model from the run's `job.yaml`.",
+            "Set `task.use` or `task.model` in that file instead.",
+        ),
+    )
+    + _group(
+        "serve-ray",
+        "Servers with `--engine ray`",
+        lambda job: False,
+        Restriction(
+            "split",
+            "`--stages`, `--agents`, `--memory` or `--bits`",
+            "Each Ray node holds the whole model.",
+            "Remove the option, or serve without Ray.",
+        ),
+        Restriction(
+            "joining",
+            "`--listen` or `--invite`",
+            "They get their machines from the cluster.",
+            "Remove the option.",
+        ),
+    )
+    + _group(
+        "serve-split",
+        "Servers of a split model",
+        lambda job: False,
+        Restriction(
+            "logits",
+            "a language model's logits, or generation settings such as beam search",
+            "The stages return only the tokens that they sample.",
+            "Send the request to `/v1/completions` instead.",
+        ),
+        Restriction(
+            "use",
+            "a language model's `--use` keys other than `chat_template`, `columns`, `max_tokens` "
+            "and `tokenizer`",
+            "A split language model only generates text.",
+            "Remove the key from `--use`.",
+        ),
+        Restriction(
+            "adapter",
+            "adapter folders",
+            "The stages load an adapter only from the run that trained it.",
+            "Serve that run, or merge the folder with `coterie export FOLDER --to huggingface "
+            "--merge`.",
+        ),
+        Restriction(
+            "inputs",
+            "inputs other than one tensor, except in a causal language model",
+            "Each stage receives only the output of the previous one.",
+            "Serve the model without `--stages`.",
+        ),
+    )
+)
+
 RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
@@ -807,6 +876,7 @@ RESTRICTIONS: dict[str, Restriction] = {
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),
+        *_SERVERS,
     )
 }
 

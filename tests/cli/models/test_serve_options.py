@@ -6,6 +6,7 @@ import pytest
 
 from coterie.cli.models.serve_options import ServeOptions
 from coterie.errors import JobError
+from tests.support.refusals import refusal
 
 
 @pytest.mark.parametrize(
@@ -14,12 +15,12 @@ from coterie.errors import JobError
         ({"stages": "two"}, "auto or a number from 1 to 10"),
         ({"stages": "0"}, "auto or a number from 1 to 10"),
         ({"engine": "rai"}, "--engine must be local or ray"),
-        ({"engine": "ray", "stages": "auto"}, "does not support --stages or --listen"),
-        ({"engine": "ray", "memory": "2GB"}, "does not support --agents"),
+        ({"engine": "ray", "stages": "auto"}, refusal("serve-ray/split")),
+        ({"engine": "ray", "memory": "2GB"}, refusal("serve-ray/split")),
         ({"agents": 2, "stages": "3"}, "Set it to 3 or more"),
-        ({"agents": 2, "replicas": 2}, "Remove --replicas"),
+        ({"agents": 2, "replicas": 2}, refusal("serve/replicas")),
         ({"bits": 5}, "--bits must be"),
-        ({"engine": "ray", "listen": "127.0.0.1:0"}, "does not support --stages or --listen"),
+        ({"engine": "ray", "listen": "127.0.0.1:0"}, refusal("serve-ray/joining")),
         ({"ray_address": "local"}, "--ray-address needs --engine ray"),
     ],
 )

@@ -21,6 +21,7 @@ from coterie.cli.models.serve_options import OWN_AGENTS, OWN_REPLICAS, ServeOpti
 from coterie.cli.models.serve_split import needs_agents, serve_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
@@ -180,10 +181,7 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
 
     options = session.options
     if options.listen and options.use:
-        raise JobError(
-            f"--use {options.use[0]} cannot be combined with {options.joining_option}. Set it "
-            "under task.use in the run's job.yaml instead."
-        )
+        raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
     name, invitation = options.name or source.name, invite(session, source, "replicas")
@@ -239,10 +237,7 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
     if not options.listen:
         return None
     if options.model:
-        raise JobError(
-            f"--model {options.model} cannot be combined with {options.joining_option}. Other "
-            "machines build the model that task.model names in the run's job.yaml."
-        )
+        raise JobError(unsupported("serve/joining", f"--model {options.model}"))
 
     def show(endpoint: str, key: JoinKey) -> None:
         is_loopback = host_of(endpoint) in LOOPBACK_HOSTS

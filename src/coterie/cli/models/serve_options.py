@@ -15,6 +15,7 @@ from coterie.cli.inspection.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.machines.machine_options import Invite
 from coterie.cli.models.model_options import ModelOptions
 from coterie.cli.output import Memory, WriteOutput
+from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.memory_limit import parse_size
 from coterie.runs.log import events
@@ -207,19 +208,14 @@ class ServeOptions(SplitOptions):
     def check(self) -> None:
         """Raise JobError for options that cannot be combined."""
         super().check()
-        if self.has_agents and self.engine == "ray":
-            raise JobError("--engine ray does not support --agents, --memory or --bits. Remove it.")
-        if self.invite and self.engine == "ray":
-            raise JobError("--engine ray gets its machines from the cluster. Remove --invite.")
+        if (self.has_agents or self.num_stages != 1) and self.engine == "ray":
+            raise JobError(unsupported("serve-ray/split"))
+        if (self.invite or self.listen) and self.engine == "ray":
+            raise JobError(unsupported("serve-ray/joining"))
         if self.agents is not None and self.replicas > 1:
-            raise JobError("With --agents, the server chooses its replicas. Remove --replicas.")
+            raise JobError(unsupported("serve/replicas"))
         if self.engine not in ("local", "ray"):
             raise JobError(f"--engine must be local or ray, but it is {self.engine!r}.")
-        if (self.num_stages != 1 or self.listen) and self.engine == "ray":
-            raise JobError(
-                "--engine ray does not support --stages or --listen, because each Ray node "
-                "holds the whole model."
-            )
         if self.keys and not self.listen:
             raise JobError("--keys is for machines that join. Add --listen HOST:PORT.")
         if self.ray_address and self.engine != "ray":
@@ -230,11 +226,6 @@ class ServeOptions(SplitOptions):
         if self.agents is not None:
             return self.agents
         return self.replicas * (1 if self.listen else super().num_local)
-
-    @property
-    def joining_option(self) -> str:
-        """The option that has let other machines join, for error messages."""
-        return "--invite" if self.invite else "--listen"
 
     @property
     def limits(self) -> Limits:

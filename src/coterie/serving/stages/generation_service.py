@@ -13,6 +13,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from coterie.config.support import unsupported
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
@@ -44,10 +45,7 @@ class SplitLanguageModel(LanguageModel):
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         if (requests := self.text_requests(inputs)) is None:
-            raise JobError(
-                "A split model does not return logits, and does not support generation settings "
-                "such as beam search. Send the request to /v1/completions instead."
-            )
+            raise JobError(unsupported("serve-split/logits"))
         return self.text_outputs(self.generate(requests))
 
 
@@ -135,7 +133,7 @@ def _describe(
 ) -> tuple[SplitLanguageModel, StagedEngine]:
     use = merged_use(trained.source.spec, changes)
     if others := changes.keys() - USE_KEYS:
-        raise JobError(f"A split model does not support `{min(others)}`. Remove it from --use.")
+        raise JobError(unsupported("serve-split/use", f"`{min(others)}`"))
     module: Any = trained.module
     tokenizer, config = find_tokenizer(trained, use.tokenizer), module.config.get_text_config()
     limits = Limits(model_context_tokens(config), config.vocab_size)

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
+from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
@@ -51,10 +52,7 @@ def base_source(source: Source) -> ModelSource:
     if isinstance(source.spec, LanguageModelSpec):
         return ModelSource.of(source.spec, source.find_root((), [source.spec.model]))
     if source.is_adapter:
-        raise JobError(
-            f"The adapter folder {source.path} cannot be split. Use the run that trained it, or "
-            f"merge it first with: coterie export {source.path} --to huggingface --merge"
-        )
+        raise JobError(unsupported("serve-split/adapter", str(source.path)))
     if not is_causal_source(source):
         raise JobError(
             f"--agents, --memory and --bits need a causal language model, which {source.name} is "

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from coterie.agents.profiling.layer_costs import layer_names
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.support import unsupported
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
@@ -81,10 +82,7 @@ class Outline:
         if not isinstance(opened, TorchModel) or [i.name for i in opened.signature.inputs] != [
             INPUT
         ]:
-            raise JobError(
-                f"Only a model with one tensor input can be split, which {type(module).__name__} "
-                "is not. Serve it without --stages."
-            )
+            raise JobError(unsupported("serve-split/inputs", type(module).__name__))
         names, stored = _layers(module, opened.signature), module.state_dict()
         passes = list(pass_sample(module, opened.signature, names[1:]))
         chain, weight_names = [], {}
