@@ -49,7 +49,7 @@ MOVED = {
     ("serving.http.openai_api", "llm"): "tool_calls",
     ("serving.stages", "stages.generation"): "packed_head shard_runner",
     ("shards", "data.pretrained"): "weights weights_cache weights_files weights_hub",
-    ("shards", "llm"): "frozen stored_layout",
+    ("shards", "llm"): "frozen size skeleton stored_layout tiny_copy",
     ("tasks", "tasks.building"): "allowed_calls kinds references table_task",
     ("tasks", "tasks.datasets"): "arrays columns data_signature passes samples",
     ("tasks", "tasks.multi_task"): "interference network tables weighing",

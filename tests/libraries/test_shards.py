@@ -15,13 +15,13 @@ from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
 from coterie.llm.frozen import FrozenWeight, freeze
 from coterie.llm.model import adapter_weights, initialize_adapter, with_adapter
+from coterie.llm.size import model_size, trained_layout
+from coterie.llm.tiny_copy import tiny_copy
 from coterie.model_split import Shard
 from coterie.planner.split.memory import WEIGHT_BYTES
 from coterie.shards import causal_lm
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
-from coterie.shards.size import model_size, trained_layout
-from coterie.shards.tiny_copy import tiny_copy
 from tests.libraries.tiny_models import SIZES, transformers
 
 GROUPED = {"num_key_value_heads": 1, "head_dim": 8}

@@ -11,8 +11,8 @@ from coterie.model_split import Training
 def can_train_whole(job: Job, memory_bytes: int) -> bool:
     """Return whether a job's language model fits into this memory. No weights are read."""
     from coterie.data.pretrained.weights import ModelSource
+    from coterie.llm.size import model_size
     from coterie.planner.split.memory import fits_whole
-    from coterie.shards.size import model_size
     from coterie.tasks.fine_tuning import max_length
 
     spec = job.task

@@ -20,6 +20,8 @@ from coterie.errors import JobError, quoted
 from coterie.llm.seeds import named_seed
 from coterie.machine.torch_device import fork_random_state
 
+MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
+
 
 def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = torch.float32) -> Any:
     """Load a job's base model on the CPU, in evaluation mode.
@@ -144,3 +146,12 @@ def without_progress_bars() -> Iterator[None]:
     finally:
         if was_enabled:
             logging.enable_progress_bar()
+
+
+def quantized_bits(model: Any, bits: int | None) -> dict[Tensor, int]:
+    """Return the bits of each parameter of a base model that shards store in 8 or 4 bits."""
+    if bits is None or bits >= MIN_END_BITS:
+        return {}
+    return {
+        each: bits for block in blocks_of(model) for each in block.parameters() if each.ndim > 1
+    }

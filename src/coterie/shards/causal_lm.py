@@ -21,13 +21,13 @@ from torch.utils.checkpoint import checkpoint
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.llm.attention import is_packed, use_packed_attention
 from coterie.llm.model import adapter_weights
+from coterie.llm.skeleton import empty_model
+from coterie.llm.tiny_copy import MAX_PARAMS, can_pack
 from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
-from coterie.shards.loading import load_shard, own_groups
+from coterie.shards.loading import ENDS, load_shard, own_groups, own_tensors
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import Forward, PartialPasses
-from coterie.shards.skeleton import ENDS, empty_model, own_tensors
-from coterie.shards.tiny_copy import MAX_PARAMS, can_pack
 
 __all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
 

@@ -14,10 +14,10 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.attention import check_causal, row_arguments
 from coterie.llm.model import blocks_of
+from coterie.llm.seeds import seeded
+from coterie.llm.tiny_copy import WINDOW, tiny_copy
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
-from coterie.shards.passes import seeded
-from coterie.shards.tiny_copy import WINDOW, tiny_copy
 
 NUM_TOKENS = 2 * WINDOW
 TOLERANCE = 1e-3  # of the largest value in a tensor

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -11,22 +11,25 @@ from torch import Tensor, nn
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
 from coterie.llm.frozen import freeze
-from coterie.llm.model import adapter_weights, blocks_of, initialize_adapter
+from coterie.llm.model import (
+    MIN_END_BITS,
+    adapter_weights,
+    blocks_of,
+    initialize_adapter,
+)
+from coterie.llm.seeds import seeded
+from coterie.llm.skeleton import (
+    empty_model,
+    placeholder,
+    replace_tensors,
+    tensors_of,
+    with_empty_adapter,
+)
 from coterie.llm.stored_layout import StoredGroup, stored_groups
 from coterie.model_split import Shard
 from coterie.shards.options import ShardOptions
-from coterie.shards.passes import seeded
-from coterie.shards.skeleton import (
-    ENDS,
-    empty_model,
-    empty_other_blocks,
-    own_tensors,
-    placeholder,
-    replace_tensors,
-    with_empty_adapter,
-)
 
-MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
+ENDS = Shard(0, 0, has_ends=True)
 
 
 def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[StoredGroup]:
@@ -34,15 +37,6 @@ def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[St
     own, state = own_tensors(model, blocks_of(model), shard), model.state_dict(keep_vars=True)
     groups = (group for group in stored_groups(model, stored_names) if state[group.target] in own)
     return sorted(groups, key=lambda group: -state[group.target].numel())
-
-
-def quantized_bits(model: Any, bits: int | None) -> dict[Tensor, int]:
-    """Return the bits of each parameter of a base model that shards store in 8 or 4 bits."""
-    if bits is None or bits >= MIN_END_BITS:
-        return {}
-    return {
-        each: bits for block in blocks_of(model) for each in block.parameters() if each.ndim > 1
-    }
 
 
 def load_shard(
@@ -121,3 +115,18 @@ def _contradiction(found: str) -> JobError:
         f"The model's weights do not match its configuration, because {found}. Correct its "
         "config.json, or save the model again."
     )
+
+
+def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> set[Tensor]:
+    """Return the tensors that a shard holds. Every shard needs the buffers outside the blocks."""
+    in_blocks = {tensor for block in blocks for tensor in tensors_of(block)}
+    outside = set(tensors_of(model) if shard.has_ends else model.buffers()) - in_blocks
+    return outside.union(*(tensors_of(blocks[index]) for index in shard.blocks))
+
+
+def empty_other_blocks(blocks: Sequence[nn.Module], shard: Shard) -> None:
+    """Remove the layers of other shards' blocks. The blocks remain, so that no name changes."""
+    for index, block in enumerate(blocks):
+        if index not in shard.blocks:
+            for name, _ in [*block.named_children()]:
+                delattr(block, name)

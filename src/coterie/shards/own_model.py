@@ -8,10 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.llm.skeleton import placeholder, tensors_of
 from coterie.model_split import Shard
 from coterie.shards.disk_tensors import DiskTensors
+from coterie.shards.loading import own_tensors
 from coterie.shards.passes import Forward, PartialPasses
-from coterie.shards.skeleton import own_tensors, placeholder, tensors_of
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.supervised import Supervised
 from coterie.types import Batch

@@ -13,10 +13,11 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from coterie.errors import JobError
+from coterie.llm.skeleton import placeholder, tensors_of
 from coterie.model_split import ModelSize, PartSize, Shard
+from coterie.shards.loading import ENDS, own_tensors
 from coterie.shards.own_model import ModelOnDisk
 from coterie.shards.passes import Forward, PartialPasses
-from coterie.shards.skeleton import ENDS, own_tensors, placeholder, tensors_of
 from coterie.tasks.outputs import extract_predictions
 
 VALUE_BYTES = 4

@@ -8,9 +8,8 @@ previous shard, and an exception ends the pass after the last own block.
 from __future__ import annotations
 
 import functools
-import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,28 +18,10 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.errors import JobError
-from coterie.llm.seeds import named_seed
-from coterie.machine.torch_device import fork_random_state, seed_generators
+from coterie.llm.seeds import seeded
 
 Forward = Callable[[], Any]  # calls the whole model
 TUPLE_LENGTHS = (0, 2, 3)  # of a block's output, where 0 stands for a plain tensor
-
-_random_lock = threading.RLock()  # shards in one process share torch's generators
-
-
-@contextmanager
-def private_random_state() -> Iterator[None]:
-    """Keep other shards from drawing random numbers, and restore torch's generators afterwards."""
-    with _random_lock, fork_random_state():
-        yield
-
-
-@contextmanager
-def seeded(seed: int, name: object) -> Iterator[None]:
-    """Draw random numbers that depend only on a seed and a name, and therefore not on the split."""
-    with private_random_state():
-        seed_generators(named_seed(seed, name))
-        yield
 
 
 class _Finished(BaseException):

@@ -64,7 +64,7 @@ def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) ->
     _check(options, cluster is not None, serves)
     machines = described_machines(load_cluster(cluster)) if cluster else _local_machines(options)
     from coterie.data.pretrained.weights import ModelSource
-    from coterie.shards.size import model_size
+    from coterie.llm.size import model_size
 
     lora = None if serves or options.full else LoraSpec()
     size = model_size(ModelSource.named(str(options.model)), lora)

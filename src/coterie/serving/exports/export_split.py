@@ -26,7 +26,8 @@ from coterie.data.pretrained.weights_files import (
 from coterie.data.pretrained.weights_hub import SINGLE_FILE
 from coterie.errors import JobError
 from coterie.llm.frozen import rounded
-from coterie.llm.model import with_adapter
+from coterie.llm.model import quantized_bits, with_adapter
+from coterie.llm.skeleton import empty_model, placeholder, replace_tensors
 from coterie.llm.stored_layout import StoredGroup, stored_groups
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.checkpoints.checkpoint import run_checkpoints
@@ -42,8 +43,6 @@ from coterie.serving.loading.language_run import check_trained, load_run_tokeniz
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
-from coterie.shards.loading import quantized_bits
-from coterie.shards.skeleton import empty_model, placeholder, replace_tensors
 
 
 def is_split_run(source: Source) -> bool:

@@ -16,11 +16,11 @@ from coterie.llm.model import (
     adapter_weights,
     load_base,
     load_base_tokenizer,
+    quantized_bits,
     with_adapter,
 )
 from coterie.machine.torch_device import fork_random_state
 from coterie.serving.loading.source import Source
-from coterie.shards.loading import quantized_bits
 from coterie.training.serialization import find_difference
 
 

@@ -18,6 +18,7 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
 from coterie.llm.generation.request import Limits
+from coterie.llm.skeleton import empty_model
 from coterie.runs.signature import Signature
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer
@@ -30,7 +31,6 @@ from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_keeper import GenerationKeeper, SplitSettings
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
 from coterie.shards.check import check_architecture
-from coterie.shards.skeleton import empty_model
 from coterie.stages.pool import AgentPool
 from coterie.transport.control.port_forwarder import cancel_all
 

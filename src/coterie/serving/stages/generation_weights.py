@@ -14,12 +14,12 @@ from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
+from coterie.llm.size import model_size
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
-from coterie.shards.size import model_size
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message

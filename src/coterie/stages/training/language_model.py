@@ -18,12 +18,12 @@ from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.llm.chat_examples import Example
 from coterie.llm.packing import count_labels, input_length, pack
+from coterie.llm.size import model_size, trained_layout
+from coterie.llm.tiny_copy import can_pack
 from coterie.machine.precision import fastest_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
-from coterie.shards.size import model_size, trained_layout
-from coterie.shards.tiny_copy import can_pack
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights

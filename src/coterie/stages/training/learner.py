@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import NonFiniteError, TrainingError
-from coterie.llm.seeds import named_seed
+from coterie.llm.seeds import named_seed, private_random_state
 from coterie.runs.log import events
-from coterie.shards.passes import private_random_state
 from coterie.stages.training.calls import Result, run_all
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec

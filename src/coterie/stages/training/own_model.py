@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from coterie.config.job import Job
 from coterie.config.task_specs import TaskSpec
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
+from coterie.llm.seeds import private_random_state
 from coterie.model_split import Shard, Training
 from coterie.shards.own_model import ModelOnDisk, OwnShard
 from coterie.shards.own_model_check import CheckedModel, check_own_model
-from coterie.shards.passes import private_random_state
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.tasks.building.kinds import from_spec_on

@@ -1,9 +1,9 @@
-"""Builds a model without weights, and reduces it to the parts that one shard holds."""
+"""Builds a language model without weights, so that one of any size can be inspected."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,10 +13,7 @@ from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.model import with_adapter
-from coterie.model_split import Shard
-from coterie.shards.passes import seeded
-
-ENDS = Shard(0, 0, has_ends=True)
+from coterie.llm.seeds import seeded
 
 
 def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
@@ -74,21 +71,6 @@ def with_empty_adapter(model: Any, lora: LoraSpec | None) -> Any:
 def tensors_of(module: nn.Module) -> list[Tensor]:
     """Return the parameters and buffers of a module."""
     return [*module.parameters(), *module.buffers()]
-
-
-def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> set[Tensor]:
-    """Return the tensors that a shard holds. Every shard needs the buffers outside the blocks."""
-    in_blocks = {tensor for block in blocks for tensor in tensors_of(block)}
-    outside = set(tensors_of(model) if shard.has_ends else model.buffers()) - in_blocks
-    return outside.union(*(tensors_of(blocks[index]) for index in shard.blocks))
-
-
-def empty_other_blocks(blocks: Sequence[nn.Module], shard: Shard) -> None:
-    """Remove the layers of other shards' blocks. The blocks remain, so that no name changes."""
-    for index, block in enumerate(blocks):
-        if index not in shard.blocks:
-            for name, _ in [*block.named_children()]:
-                delattr(block, name)
 
 
 def replace_tensors(model: nn.Module, replace: Callable[[Tensor], Tensor]) -> None:

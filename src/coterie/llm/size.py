@@ -11,8 +11,8 @@ from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.model import blocks_of
+from coterie.llm.skeleton import empty_model, with_empty_adapter
 from coterie.model_split import ModelSize, PartSize
-from coterie.shards.skeleton import empty_model, with_empty_adapter
 from coterie.types import Layout
 
 COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor

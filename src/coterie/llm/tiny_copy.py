@@ -15,7 +15,7 @@ import torch
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.attention import enable_packing, is_packed, row_arguments
-from coterie.shards.skeleton import empty_model, new_model
+from coterie.llm.skeleton import empty_model, new_model
 
 MAX_PARAMS = 40_000_000
 VOCABULARY_SIZE, HEAD_SIZE, NUM_HEADS, WINDOW = 64, 16, 2, 4
