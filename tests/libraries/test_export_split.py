@@ -57,7 +57,7 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
     torch.testing.assert_close(coterie.load(RUN)(TOKENS).logits, expected)
     transformers.GenerationConfig(eos_token_id=9).save_pretrained("base")
     monkeypatch.delattr(language_run, "load_base")
-    monkeypatch.setattr(export_split, "BLOCK_BYTES", 200)
+    monkeypatch.setattr("coterie.llm.export.streaming.BLOCK_BYTES", 200)
     result = export("split", "--out", "whole", *(["--merge"] if lora else []))
     assert result.exit_code == 0, (result.output, result.exception)
     torch.testing.assert_close(load("whole")(TOKENS).logits, expected, rtol=0, atol=1e-4)

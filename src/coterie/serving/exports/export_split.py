@@ -2,47 +2,37 @@
 
 from __future__ import annotations
 
-import math
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from itertools import accumulate
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Any
 
 import torch
-from torch import Tensor
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import (
-    BLOCK_BYTES,
     TensorFiles,
-    TensorInfo,
-    bytes_of,
-    file_header,
 )
-from coterie.data.pretrained.weights_hub import SINGLE_FILE
 from coterie.errors import JobError
-from coterie.llm.frozen import rounded
-from coterie.llm.model import quantized_bits, with_adapter
-from coterie.llm.skeleton import empty_model, placeholder, replace_tensors
-from coterie.llm.stored_layout import StoredGroup, stored_groups
-from coterie.machine.torch_device import fork_random_state
-from coterie.runs.checkpoints.checkpoint import run_checkpoints
-from coterie.serving.exports.export_folder import (
-    NO_ADAPTER,
+from coterie.llm.export.folder import (
     check_same_kind,
     opening_call,
     partial_folder,
-    save_run_tokenizer,
-    stop_at_end_of_turn,
 )
+from coterie.llm.export.merge import NO_ADAPTER
+from coterie.llm.export.streaming import (
+    ModelWriter,
+    lora_layers_of,
+    save_configs,
+)
+from coterie.llm.model import quantized_bits, with_adapter
+from coterie.llm.skeleton import empty_model, placeholder, replace_tensors
+from coterie.machine.torch_device import fork_random_state
+from coterie.runs.checkpoints.checkpoint import run_checkpoints
+from coterie.serving.exports.export_folder import save_run_tokenizer
 from coterie.serving.loading.language_run import check_trained, load_run_tokenizer, spec_and_root
 from coterie.serving.loading.load import say_once
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
+from coterie.serving.outputs.predictions import writing
 
 
 def is_split_run(source: Source) -> bool:
@@ -71,7 +61,7 @@ def export_split(
     with fork_random_state():
         model = with_adapter(base, spec.lora, source.commit) if spec.lora else base
     check_trained(run, model, trained.index)
-    with torch.no_grad(), partial_folder(folder) as partial:
+    with torch.no_grad(), writing(folder), partial_folder(folder) as partial:
         for name in trained.index if spec.lora else ():
             model.get_parameter(name).copy_(trained.read(name))
         if is_adapter:
@@ -83,134 +73,11 @@ def export_split(
                     "it was trained."
                 )
         else:
-            writer = _ModelWriter(base, open_weights(source), trained, _lora_layers(model), bits)
+            writer = ModelWriter(base, open_weights(source), trained, lora_layers_of(model), bits)
             writer.write(partial)
-            _save_configs(base, source, load_run_tokenizer(run), partial)
+            save_configs(base, source, load_run_tokenizer(run), partial)
         if tokenizer:
             huggingface.load_tokenizer(tokenizer, run.root).save_pretrained(partial)
         else:
             save_run_tokenizer(run, partial)
     return opening_call(model if is_adapter else base, folder)
-
-
-def _lora_layers(model: Any) -> dict[Tensor, list[Any]]:
-    """Return the LoRA layers of each adapted parameter of the base model."""
-    layers = defaultdict(list)
-    num_uses = Counter(value for _, value in model.named_parameters(remove_duplicate=False))
-    for name, layer in model.named_modules():
-        if hasattr(layer, "lora_A"):
-            is_bare = hasattr(layer, "get_param")  # Fused experts are parameters without a layer.
-            weight = layer.get_param() if is_bare else layer.get_base_layer().weight
-            if num_uses[weight] > 1:
-                raise JobError(
-                    f"This adapter cannot be merged, because {name} shares its weights with "
-                    "another layer. Export it without --merge."
-                )
-            layers[weight].append(layer)
-    return dict(layers)
-
-
-class _ModelWriter:
-    """Writes the trained model under the tensor names of the base model's files."""
-
-    def __init__(
-        self,
-        base: Any,
-        pretrained: TensorFiles,
-        trained: TensorFiles,
-        lora_layers: Mapping[Tensor, list[Any]],
-        bits: Mapping[Tensor, int],
-    ) -> None:
-        self._bits = bits
-        self._base, self._pretrained, self._lora_layers = base, pretrained, lora_layers
-        self._state = state = base.state_dict(keep_vars=True)
-        # Tensors are the keys, because tied ones have several names.
-        self._trained = {state[n]: place for n, place in trained.places.items() if n in state}
-        self._unwritten = {*self._trained, *lora_layers}
-
-    def write(self, folder: Path) -> None:
-        groups = stored_groups(self._base, self._pretrained.index)
-        index = {name: self._exported_info(name) for group in groups for name in group.sources}
-        header, names = file_header(index, {"format": "pt"})
-        starts = accumulate((index[name].num_bytes for name in names), initial=len(header))
-        positions = dict(zip(names, starts, strict=False))
-        with (folder / SINGLE_FILE).open("wb") as file:
-            file.write(header)
-            for group in groups:
-                parts = self._unfused(group, folder) if group.converter else self._slices(group)
-                for name, values in parts:
-                    file.seek(positions[name])
-                    positions[name] += file.write(bytes_of(values.to(index[name].dtype)))
-        for name, tensor in self._state.items():
-            if tensor in self._unwritten:
-                raise _unsupported_layout(name)
-
-    def _exported_info(self, name: str) -> TensorInfo:
-        dtype, shape = self._pretrained.index[name]
-        return TensorInfo(torch.float32 if dtype.is_floating_point else dtype, shape)
-
-    def _update(self, tensor: Tensor) -> Tensor | None:
-        """Return what the adapter adds to a parameter, and count the parameter as written."""
-        self._unwritten.discard(tensor)
-        deltas = [layer.get_delta_weight("default") for layer in self._lora_layers.get(tensor, ())]
-        return sum(deltas[1:], deltas[0]) if deltas else None
-
-    def _slices(self, group: StoredGroup) -> Iterator[tuple[str, Tensor]]:
-        tensor = self._state[group.target]
-        update = self._update(tensor)
-        num_rows = max(1, BLOCK_BYTES // (4 * max(1, math.prod(tensor.shape[1:]))))
-        for name in group.sources:
-            place = self._trained.get(tensor, self._pretrained.places[name])
-            if not tensor.dim():
-                yield name, place.read()
-                continue
-            if tensor in self._bits:  # Quantisation depends on how the whole matrix is sliced.
-                values = rounded(place.read(), self._bits[tensor])
-                yield name, values if update is None else values.add_(update)
-                continue
-            for start in range(0, len(tensor), num_rows):
-                values = place.read(rows := slice(start, start + num_rows))
-                yield name, values if update is None else update[rows] + values
-
-    def _unfused(self, group: StoredGroup, folder: Path) -> Iterator[tuple[str, Tensor]]:
-        """Yield tensors that transformers converts on loading, which `save_pretrained` reverses."""
-        values = group.load(self._base, self._pretrained.read)
-        for name in values:
-            if (place := self._trained.get(self._state[name])) is not None:
-                values[name] = place.read()
-            if bits := self._bits.get(self._state[name]):
-                values[name] = rounded(values[name], bits)
-            if (update := self._update(self._state[name])) is not None:
-                values[name] = update.add_(values[name])
-        with TemporaryDirectory(dir=folder) as scratch:
-            self._base.save_pretrained(scratch, state_dict=values)
-            saved = TensorFiles.open(Path(scratch).glob("*.safetensors"))
-            shapes = {name: self._pretrained.index[name].shape for name in group.sources}
-            if {name: info.shape for name, info in saved.index.items()} != shapes:
-                raise _unsupported_layout(group.target)
-            for name in group.sources:
-                yield name, saved.read(name)
-            del saved  # Windows cannot delete open files.
-
-
-def _unsupported_layout(name: str) -> JobError:
-    return JobError(
-        f"The weight {name} cannot be written in the layout of the base model's files. On a "
-        "machine that can hold the model, open the run with coterie.load and call save_pretrained."
-    )
-
-
-def _save_configs(base: Any, source: ModelSource, tokenizer: Any, folder: Path) -> None:
-    """Write the configuration, the generation settings and any code that comes with the model."""
-    import transformers
-
-    with suppress(OSError):  # Not every model has such a file.
-        base.generation_config = transformers.GenerationConfig.from_pretrained(
-            source.name, revision=source.commit
-        )
-    stop_at_end_of_turn(base.generation_config, tokenizer)
-    with TemporaryDirectory(dir=folder) as scratch:
-        base.save_pretrained(scratch, state_dict={})
-        for path in Path(scratch).iterdir():
-            if ".safetensors" not in path.name:
-                path.replace(folder / path.name)

@@ -1,0 +1,1 @@
+"""Merges adapters, and writes folders that `from_pretrained` can open."""

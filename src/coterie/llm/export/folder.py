@@ -1,0 +1,132 @@
+"""Writes and checks the folder of an exported model or adapter."""
+
+from __future__ import annotations
+
+import copy
+import shutil
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+
+from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE
+from coterie.errors import JobError, quoted
+from coterie.llm.chat_template import end_token_ids
+from coterie.llm.export.merge import (
+    is_adapted,
+)
+from coterie.llm.model import without_progress_bars
+from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_modules import base_model
+
+TOKENIZER_FILES = (
+    *("tokenizer_config.json", "tokenizer.json", "tokenizer.model", "vocab.json", "merges.txt"),
+    *("special_tokens_map.json", "added_tokens.json"),
+)
+
+
+@contextmanager
+def partial_folder(folder: Path) -> Iterator[Path]:
+    """Yield a temporary folder, whose files move into `folder` unless the block fails."""
+    with without_progress_bars():
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
+            yield Path(partial)
+            _move_files(Path(partial), folder)
+
+
+def opening_call(module: Any, folder: Path) -> str:
+    """Return the Python call that opens an exported model or adapter."""
+    call = f"{type(base_model(module)).__name__}.from_pretrained"
+    if not is_adapted(module):
+        return f"{call}({str(folder)!r})"
+    revision = f", revision={_base_revision(module)!r}" if _base_revision(module) else ""
+    base = f"{call}({module.get_base_model().config.name_or_path!r}{revision})"
+    return f"PeftModel.from_pretrained({base}, {str(folder)!r})"
+
+
+def _move_files(partial: Path, folder: Path) -> None:
+    """Move an export into place. The files of an earlier tokenizer would change the new one."""
+    if (partial / "tokenizer_config.json").is_file():
+        for name in (*TOKENIZER_FILES, "chat_template.jinja"):
+            if not (partial / name).exists():
+                (folder / name).unlink(missing_ok=True)
+    for file in [path for path in partial.rglob("*") if path.is_file()]:
+        target = folder / file.relative_to(partial)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        file.replace(target)
+
+
+def _base_revision(module: Any) -> str | None:
+    revision: str | None = module.active_peft_config.revision
+    return revision
+
+
+def check_same_kind(folder: Path, is_adapter: bool) -> None:
+    """Refuse to mix a model and an adapter, because `from_pretrained` might load the old one."""
+    if (folder / (CONFIG_FILE if is_adapter else ADAPTER_FILE)).exists():
+        found = "a whole model" if is_adapter else "an adapter"
+        raise JobError(f"{folder} already holds {found}. Choose another folder with --out.")
+
+
+def stop_at_end_of_turn(config: Any, tokenizer: Any) -> None:
+    """Add the token that ends the trained responses, at which a base model does not stop."""
+    known = [config.eos_token_id] if isinstance(config.eos_token_id, int) else config.eos_token_id
+    if added := sorted(end_token_ids(tokenizer).difference(known or ())):
+        config.eos_token_id = [*(known or ()), *added]
+
+
+def _reopen(module: Any, folder: str) -> Any:
+    """Load the exported folder as a user would. An adapter's base model is loaded by name."""
+    base: Any = base_model(module)
+    if not is_adapted(module):
+        return type(base).from_pretrained(folder, dtype=base.dtype)
+    name = base.config.name_or_path
+    if not name:
+        raise JobError(
+            "The adapter's base model was not loaded with from_pretrained, so it has no name. "
+            "Export both with --to safetensors."
+        )
+    fresh = type(base).from_pretrained(
+        name, revision=_base_revision(module), config=copy.deepcopy(base.config), dtype=base.dtype
+    )
+    return type(module).from_pretrained(fresh, folder)
+
+
+def check_reopened(module: Any, folder: str) -> None:
+    try:
+        # PEFT calls functions of transformers that are deprecated, which users cannot change.
+        with fork_random_state(), warnings.catch_warnings(action="ignore", category=FutureWarning):
+            found = _reopen(module, folder).state_dict()
+    except (OSError, ValueError, RuntimeError) as error:
+        raise JobError(
+            f"from_pretrained cannot open the exported folder ({quoted(error):.300}). Export the "
+            "weights with --to safetensors."
+        ) from error
+    for name, value in module.state_dict().items():
+        if name not in found or not torch.equal(value, found[name]):
+            raise JobError(
+                f"from_pretrained does not restore the trained weights of {name}. Export all "
+                "weights with --to safetensors, or add this layer to the adapter's "
+                "modules_to_save and train again."
+            )
+
+
+def copy_tokenizer_files(name: str, revision: str | None, folder: Path) -> None:
+    """Replace saved tokenizer files by the originals, which were loaded from a folder or the cache.
+
+    The converter of llama.cpp uses transformers 4, which cannot read those that version 5 writes.
+    """
+    from huggingface_hub import try_to_load_from_cache
+
+    for file in TOKENIZER_FILES:
+        if Path(name).is_dir():
+            original: object = str(Path(name, file))
+        else:
+            original = try_to_load_from_cache(name, file, revision=revision)
+        if isinstance(original, str) and Path(original).is_file():
+            shutil.copyfile(original, folder / file)
