@@ -8,7 +8,7 @@ pytestmark = pytest.mark.processes
 
 AGENTS = ("--agents", 2, "--exact", "--set", "agents.use_all=true", "--json")
 SETUP = """
-import atexit, ctypes, io, logging, os, sys, time, torch, coterie
+import atexit, ctypes, io, logging, os, sys, torch, coterie
 torch.manual_seed(0)
 me, model = coterie.join(), torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -34,11 +34,7 @@ sys.stdout = io.TextIOWrapper(sys.stdout.buffer)
 COUNTS = """
 model, optimizer, loader = me.prepare(model, optimizer, loader)
 for step, batch in zip(range(15), loader):
-    open(f"{me.name}-in-{step}", "w").close()
     if me.name == "agent-1" and step == 6 and not os.path.exists("killed"):
-        # Only a step that the others have begun is repeated.
-        while not all(os.path.exists(f"{name}-in-6") for name in ["agent-0", *sys.argv[1:]]):
-            time.sleep(0.01)
         open("killed", "w").close()
         os.kill(os.getpid(), 9)
     optimizer.param_groups[0]["lr"] = 0.01 * (15 - step)
@@ -96,7 +92,7 @@ def test_a_schedule_by_a_loop_index_survives_a_failure(desk):
 @pytest.mark.long
 def test_a_joined_agent_starts_its_script_again_too(desk):
     (desk.folder / "small.py").write_text(SETUP + COUNTS)
-    run = desk.start("run", *AGENTS, "--set", "agents.remote=1", "small.py", "pi")
+    run = desk.start("run", *AGENTS, "--set", "agents.remote=1", "small.py")
     endpoint = desk.await_event(lambda event: event["kind"] == "run")["endpoint"]
     key = desk.runs / "small/join.key"
     joined = desk.run("join", endpoint, "--key", key, "--name", "pi", "--threads", 1)

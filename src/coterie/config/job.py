@@ -164,7 +164,8 @@ class Agents(JobSection):
     """The memory that each agent on this machine may use, such as `2GB` or `2Gi`. By default, the
     agents on a device divide its free memory."""
     use_all: Flag = False
-    """Whether slow agents take part even if the others would train faster without them."""
+    """Whether slow agents take part even if the others would train faster without them. This needs
+    a batch with two samples for each agent."""
     ship: Flag = False
     """Whether to send the job's code to agents that accept it."""
     key_minutes: Positive | None = None

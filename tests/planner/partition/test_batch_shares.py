@@ -11,7 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.errors import JobError
-from coterie.planner.partition.batch_shares import batch_s, equal_shares, exact_shares, step_s
+from coterie.planner.partition.batch_shares import (
+    batch_s,
+    equal_shares,
+    exact_shares,
+    shares_with_all,
+    step_s,
+)
 from coterie.transport.data.pipeline import schedule_1f1b
 from coterie.world import Device
 
@@ -164,3 +170,10 @@ def test_a_batch_takes_as_long_as_its_schedule(
     latency_s = sum(stages_s) + 2 * trip_s * (len(stages_s) - 1)
     predicted_s = batch_s(latency_s, max(*stages_s, trip_s), len(stages_s), num_micro)
     assert predicted_s == pytest.approx(scheduled_s(stages_s, trip_s, num_micro), rel=0.2)
+
+
+@pytest.mark.parametrize("given", [(4, 4, 0), (3, 3, 0), (4, 0), (8, 0, 0, 0), (5, 1, 0)])
+def test_all_devices_take_part_in_a_batch_with_two_samples_for_each(given):
+    planned = dict(zip("abcd", given, strict=False))
+    shares = shares_with_all(planned, [Device(name, 0.0, 1.0, 64) for name in planned])
+    assert (min(shares.values()), sum(shares.values())) == (2, sum(given))

@@ -123,7 +123,7 @@ def equal_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
 
 
 def shares_with_all(shares: Mapping[str, int], devices: Sequence[Device]) -> dict[str, int]:
-    """Move a few samples from the largest share to each device that has too few.
+    """Move a few samples from the largest shares to each device that has too few.
 
     >>> devices = [Device(name, 0.0, 1.0, 64) for name in "abc"]
     >>> shares_with_all({"a": 20, "b": 12, "c": 0}, devices)
@@ -132,10 +132,10 @@ def shares_with_all(shares: Mapping[str, int], devices: Sequence[Device]) -> dic
     raised = dict(shares)
     for device in devices:
         missing = min(MIN_MEMBER_SAMPLES, device.max_batch) - raised[device.name]
-        largest = max(raised, key=raised.__getitem__)
-        if 0 < missing < raised[largest] - MIN_MEMBER_SAMPLES:
+        if missing > 0 and missing <= sum(max(0, n - MIN_MEMBER_SAMPLES) for n in raised.values()):
             raised[device.name] += missing
-            raised[largest] -= missing
+            for _ in range(missing):
+                raised[max(raised, key=raised.__getitem__)] -= 1
     return raised
 
 
