@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import atexit
 import functools
 import gc
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -26,6 +29,8 @@ from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
 os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
+os.environ["HF_ASSETS_CACHE"] = tempfile.mkdtemp(prefix="coterie-cache-")
+atexit.register(shutil.rmtree, os.environ["HF_ASSETS_CACHE"], ignore_errors=True)
 # Only the hosts of tests/support/private_network.py may send discovery packets. All other child
 # processes inherit the variable, and this process cannot even import the library.
 os.environ["COTERIE_DISCOVERY"] = "off"

@@ -23,11 +23,9 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.loading.open import open_model
-from coterie.serving.loading.source import Source
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.replica import open_sent, respond
+from coterie.serving.replicas.replica import respond
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import CallAnswerer, CallServer, send_part
@@ -302,10 +300,7 @@ async def failing_replicas(apps, num_parts):
 
 @pytest.mark.parametrize("is_streamed", [True, False])
 def test_other_replicas_continue_a_response_exactly(folder, model, is_streamed):
-    (folder / "notes.json").write_text("private")
-    files = ModelFiles.read(Source.find(folder), "best")
-    assert "notes.json" not in files.files
-    apps = {"own": ServingApp(model), "joined": ServingApp(open_sent({}, "tiny", files))}
+    apps = {"own": ServingApp(model), "joined": ServingApp(open_model(folder))}
     body = {"messages": HELLO, "n": 2, "seed": 1, "max_tokens": 12, "presence_penalty": 1.0}
     body |= {"stream": is_streamed, "tools": TOOLS}
 

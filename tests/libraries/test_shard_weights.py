@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from coterie.data.pretrained import weights_files
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.received_models import models_from
 from coterie.data.pretrained.weights import ModelSource, cached_tensors, open_weights
@@ -58,7 +57,6 @@ def model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", str(tmp_path / "assets"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr(weights_files.TensorPlace.blocks, "__defaults__", (300,))
     model = tiny("llama")
     model.save_pretrained("base", max_shard_size="8KB")
     return model

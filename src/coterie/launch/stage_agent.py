@@ -57,7 +57,7 @@ def run_stage_agent(name: str, start: AgentStart, services: Services | None = No
     with closing(FetchClient(start.fetch_endpoint, start.key, name)) as fetch:
         device, root = start.device or best_device(), start.root.resolve()
         context = StageContext(
-            device, own_limit_bytes(), root, start.offer, DutyCycle(start.duty), fetch
+            device, own_limit_bytes(), root, start.offer, DutyCycle(start.duty), fetch.request
         )
         with closing(StageWorker({**factories, **(services or {})}, context)) as worker:
             return run_with_sockets(_respond(name, start, worker), prefers_uvloop=is_replica)

@@ -32,6 +32,7 @@ from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Welcome
 from coterie.transport.control.port_forwarder import LOOPBACK
 from coterie.transport.data.calls import CallServer
+from coterie.transport.fetch.messages import WEIGHT_BLOCKS
 
 # With -P, files in the user's folder cannot shadow installed modules.
 AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.stage_agent")
@@ -135,7 +136,7 @@ class _Members:
         if pid and name in self._throttles:
             self._throttles[name].apply(pid)
         send = partial(self.server.call, name)
-        self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid, broker=self.pool.broker))
+        self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid))
         self._on_change(name, "joined", "")
 
     def _on_gone(self, name: str) -> None:
@@ -197,7 +198,8 @@ def _admit(settings: PoolSettings, offer: dict[str, Any], pool: AgentPool) -> Re
 
     listen = settings.listen or f"{LOOPBACK}:0"
     admission = ReplicaAdmission(listen, settings.keys, welcome, offer["address"], is_taken)
-    pool.endpoint, pool.broker = admission.endpoint, admission.broker
+    pool.endpoint = admission.endpoint
+    admission.broker.provide(WEIGHT_BLOCKS, pool.offered_block)
     ModelProvider(admission.broker, models)
     if settings.backup is not None:
         settings.backup.serve(admission.broker)

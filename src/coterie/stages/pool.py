@@ -6,7 +6,8 @@ import asyncio
 import json
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import CoterieError
@@ -14,10 +15,10 @@ from coterie.model_split import StageMachine
 from coterie.stages.reports import AgentReport, describe_machine
 from coterie.stages.wire import CREATE, Message
 from coterie.transport.data.calls import CallLost
+from coterie.transport.fetch.files import Offers
 
 if TYPE_CHECKING:
     from coterie.stages.worker import Services, StageContext
-    from coterie.transport.fetch.broker import FetchBroker
 
 NUM_PINGS = 5
 PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # A larger probe follows if one is too quick to time.
@@ -47,7 +48,7 @@ class RemoteAgent:
     is_local: bool = True
     is_lost: bool = False
     pid: int = 0  # of a local process
-    broker: FetchBroker | None = None  # responds to its `StageContext.fetch`
+    offers: Offers = field(default_factory=Offers)  # the weights that it may fetch
 
     async def call(self, name: str, request: Message | None = None, priority: float = 0) -> Message:
         """Run a command. Lower priorities run first, and equal ones in the order of the calls.
@@ -93,8 +94,13 @@ def in_process_agent(
     from coterie.stages.measure import AgentService
     from coterie.stages.worker import StageContext, StageWorker
 
-    worker = StageWorker({"agent": AgentService, **services}, context or StageContext())
-    return RemoteAgent(name, worker.respond)
+    offers, thread = Offers(), ThreadPoolExecutor(1)
+    context = replace(
+        context or StageContext(),
+        fetch=lambda service, block: thread.submit(offers.respond, name, block),
+    )
+    worker = StageWorker({"agent": AgentService, **services}, context)
+    return RemoteAgent(name, worker.respond, offers=offers)
 
 
 class AgentPool:
@@ -107,7 +113,6 @@ class AgentPool:
         self.agents: dict[str, RemoteAgent] = {}
         self.changed = asyncio.Event()
         self.endpoint = ""  # where other machines join
-        self.broker: FetchBroker | None = None
         # Removes an agent that is known to be dead, and fails its pending calls.
         self.disconnect: Callable[[str], object] = self.remove
         self._service, self._on_change = service, on_change
@@ -131,6 +136,11 @@ class AgentPool:
             agent.is_lost = True
             self._unmeasured.discard(name)
             self.changed.set()
+
+    def offered_block(self, name: str, block: bytes) -> bytes:
+        """Return a block of weights, or raise FetchError unless it is offered to this agent."""
+        agent = self.agents.get(name)
+        return (agent.offers if agent else Offers()).respond(name, block)
 
     async def wait_for(self, num: int) -> None:
         """Wait until at least this many agents are connected."""

@@ -28,7 +28,6 @@ from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.stages.wire import CREATE, FORWARDED, REPLICA, Message
-from coterie.transport.fetch.client import FetchClient
 
 _LOGGER = logging.getLogger("coterie.stages")
 
@@ -46,7 +45,7 @@ class StageContext:
     # The agent's owner has allowed the code that `offer["run"]` names, but no other code.
     offer: Mapping[str, Any] = field(default_factory=dict)
     duty: DutyCycle = field(default_factory=lambda: DutyCycle(1.0))
-    fetch: FetchClient | None = None  # requests files from the coordinator
+    fetch: Callable[[str, bytes], Future[bytes]] | None = None  # `FetchClient.request`
 
 
 Services = Mapping[str, Callable[[StageContext], object]]

@@ -15,11 +15,10 @@ def test_weights_and_signature_are_found_in_the_new_folder(tmp_path):
     )
     weights.write_bytes(b"weights")
     source = SimpleNamespace(
-        is_huggingface=False,
         weights=lambda step: SimpleNamespace(path=weights, version="40", shards=()),
         signature=lambda: signature, task="greek", learner="greek",
     )  # fmt: skip
-    sent = ModelFiles.from_frames(ModelFiles.read(source, "best").frames())
+    sent = ModelFiles.read(source, "best")
     folder = tmp_path / "copy"
     folder.mkdir()
     assert sent.write(folder) == f"{folder}/greek"

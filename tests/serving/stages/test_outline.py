@@ -39,12 +39,11 @@ def test_more_stages_than_layers_are_refused(tmp_path):
 
 
 def test_only_named_tensors_are_read_also_of_a_deleted_file(weights_file):
-    bias = safetensors.torch.load_file(weights_file)["1.bias"].tolist()
+    bias = safetensors.torch.load_file(weights_file)["1.bias"].numpy().tobytes()
     module = nn.Sequential(nn.Flatten(), nn.Linear(4, 3, device="meta"))
     weights = MappedWeights.open(Source.find(weights_file), "best", module)
     weights_file.unlink()
-    (part,) = weights.parts(["1.bias"])
-    assert {name: each.tolist() for name, each in part.items()} == {"1.bias": bias}
+    assert weights.tensors["1.bias"].values.read() == bias
 
 
 def test_those_of_another_model_are_refused_before_any_is_sent(weights_file):

@@ -16,8 +16,7 @@ from coterie.serving.replicas.wire import Request, response_from_frames
 from coterie.serving.stages import stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.service import PipelineKeeper, StageSettings
-from coterie.stages.pool import AgentPool, RemoteAgent, in_process_agent
-from coterie.stages.worker import StageContext
+from coterie.stages.pool import AgentPool, in_process_agent
 from coterie.transport.data.calls import CallLost
 from tests.support.served_run import PATH, REQUEST, make_run, save_weights
 
@@ -41,14 +40,14 @@ class Machines:
 
     def join(self, *names):
         for name in names:
-            worker = stage.PredictionStage(
-                StageContext(), partial(build_untrained, self.source, "")
-            )
-            self.workers[name] = worker
-            respond = in_process_agent(name, {"predict": lambda _, worker=worker: worker}).send
-            self.keeper.agents.add(
-                RemoteAgent(name, partial(self.call, name, respond), name == "own")
-            )
+            agent = in_process_agent(name, {"predict": partial(self.create, name)})
+            agent.send, agent.is_local = partial(self.call, name, agent.send), name == "own"
+            self.keeper.agents.add(agent)
+
+    def create(self, name, context):
+        build = partial(build_untrained, self.source, "")
+        self.workers[name] = stage.PredictionStage(context, build)
+        return self.workers[name]
 
     async def call(self, name, respond, frames):
         fault = self.faults.pop((name, json.loads(frames[0])[0].removeprefix("predict.")), None)
@@ -122,7 +121,7 @@ def test_a_spare_machine_takes_the_layers_of_one_that_dies_with_a_request(serve)
     serve(play)
 
 
-@pytest.mark.parametrize("command", ["measure", "store", "load"])
+@pytest.mark.parametrize("command", ["measure", "fetch", "load"])
 @pytest.mark.parametrize("fault", ["dies", "OSError: disk full"])
 def test_a_machine_that_fails_before_it_answers_is_replaced(serve, command, fault):
     async def play(machines):
@@ -170,12 +169,27 @@ def test_weights_that_cannot_be_stored_leave_the_old_ones_answering(serve, caplo
     async def play(machines):
         machines.join("pi")
         await machines.pipelines(1)
-        machines.faults["pi", "store"] = "OSError: disk full"
+        machines.faults["pi", "fetch"] = "OSError: disk full"
         save_weights(machines.source.path, 3)
         machines.keeper.use(machines.weights())
         while "disk full" not in caplog.text + str(machines.changes):
             await asyncio.sleep(0.001)
         assert machines.keeper.pool.routing.loads
         assert await machines.infer() == [2, 4]
+
+    serve(play)
+
+
+def test_weights_that_are_overwritten_in_place_are_not_sent(serve, caplog):
+    async def play(machines):
+        await machines.keeper.has_begun.wait()
+        (machines.source.path / "best.safetensors").write_bytes(b"")
+        machines.join("pi")
+        while "once there are newer weights" not in caplog.text:
+            await asyncio.sleep(0.001)
+        save_weights(machines.source.path, 3)
+        machines.keeper.use(machines.weights())
+        await machines.pipelines(1)
+        assert await machines.infer() == [3, 6]
 
     serve(play)

@@ -16,10 +16,9 @@ from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.pipeline import StagedModel, stage_calls
-from coterie.serving.stages.service import load_stage, store_weights
+from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage, write_order
 from coterie.stages.pool import in_process_agent
-from coterie.stages.worker import StageContext
 
 NETS = """
 import torch
@@ -81,14 +80,17 @@ def saved_run(tmp_path, monkeypatch):
 async def answer_in_stages(source, outline, workers, inputs):
     weights = MappedWeights.open(source, "best", outline.model.module)
     names = [layer.name for layer in outline.chain]
-    stages = [in_process_agent(n, {"predict": lambda _, w=w: w}) for n, w in workers.items()]
+
+    def create(context):
+        workers.append(PredictionStage(context, partial(build_untrained, source, "")))
+        return workers[-1]
+
+    stages = [in_process_agent(name, {"predict": create}) for name in "ab"]
     for index, (stage, layers) in enumerate(zip(stages, [names[:1], names[1:]], strict=True)):
         order = write_order(outline.model.signature, names[1:])
         layers_s = (await stage.call("predict.measure", order)).values["layers_s"]
         assert [seconds > 0 for seconds in layers_s] == [True] * len(names)
-        await store_weights(
-            stage, weights.parts(n for each in layers for n in outline.weight_names[each])
-        )
+        await send_layers(outline, weights, stage, layers)
         await load_stage(stage, outline, names[1:2], index)
     model = StagedModel(outline.model, stage_calls(stages), asyncio.get_running_loop())
     return await asyncio.to_thread(model.predict, inputs)
@@ -98,16 +100,13 @@ async def answer_in_stages(source, outline, workers, inputs):
 @pytest.mark.parametrize("name", ["chain", "Shifted"])
 def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)
-    monkeypatch.setattr("coterie.serving.stages.outline.PART_BYTES", 100)
     source = saved_run(name)
     outline = Outline.open(source)
     assert all(parameter.is_meta for parameter in outline.model.module.parameters())
-    workers = {
-        name: PredictionStage(StageContext(), partial(build_untrained, source, "")) for name in "ab"
-    }
+    workers = []
     inputs = {"input": np.random.default_rng(0).random((5, 6), np.float32)}
     answered = asyncio.run(answer_in_stages(source, outline, workers, inputs))
-    sizes = [sum(p.numel() for p in worker.module.parameters()) for worker in workers.values()]
+    sizes = [sum(p.numel() for p in worker.module.parameters()) for worker in workers]
     whole = open_model(source.path, device="cpu")
     assert sum(sizes) == sum(p.numel() for p in whole.module.parameters())
     assert min(sizes) > 0

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import importlib
 import importlib.util
 import os
-import shutil
 import sys
-import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -115,7 +112,7 @@ class ModelReceiver:
         return folder
 
     def _download(self, request: ModelRequest, listing: ModelListing, own: Path | None) -> Path:
-        models, files = _writable(model_cache.cache_folder() / model_cache.MODELS), listing.files
+        models, files = model_cache.writable_models_folder(), listing.files
         folder = models / block_hash(ModelListing(files=files).encode())[:32]
 
         def similar_files(file: str) -> list[Path]:
@@ -134,18 +131,6 @@ class ModelReceiver:
 
 def _has_size(path: Path, info: FileInfo) -> bool:
     return path.is_file() and path.stat().st_size == info.num_bytes
-
-
-def _writable(folder: Path) -> Path:
-    """Return a folder, or a temporary one if it is read-only, as it is in some containers."""
-    with suppress(OSError):
-        folder.mkdir(parents=True, exist_ok=True)
-    if os.access(folder, os.W_OK):
-        return folder
-    print(f"{folder} is not writable. Set HF_ASSETS_CACHE to keep models for later runs.")
-    temporary = tempfile.mkdtemp(prefix="coterie-")
-    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
-    return Path(temporary)
 
 
 def _import_until(is_done: Callable[[], bool]) -> None:

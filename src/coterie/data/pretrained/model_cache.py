@@ -6,8 +6,12 @@ weights/HASH/    the tensors of a split model
 
 from __future__ import annotations
 
+import atexit
+import functools
 import os
 import shutil
+import tempfile
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -33,6 +37,22 @@ def cache_folder() -> Path:
         home = os.environ.get("HF_HOME") or Path.home() / ".cache" / "huggingface"
         return Path(os.environ.get("HF_ASSETS_CACHE") or Path(home, "assets"), "coterie")
     return Path(constants.HF_ASSETS_CACHE, "coterie")
+
+
+def writable_models_folder() -> Path:
+    """Return the folder of received models, or a temporary one if the cache is read-only."""
+    folder = cache_folder() / MODELS
+    with suppress(OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+    return folder if os.access(folder, os.W_OK) else _substitute(folder)
+
+
+@functools.cache
+def _substitute(folder: Path) -> Path:
+    print(f"{folder} is not writable. Set HF_ASSETS_CACHE to keep models for later runs.")
+    temporary = tempfile.mkdtemp(prefix="coterie-")
+    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
+    return Path(temporary)
 
 
 def mark_used(folder: Path, name: str) -> None:

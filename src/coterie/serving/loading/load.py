@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -53,6 +53,7 @@ from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.training.serialization import find_difference
 
 Weights = Mapping[str, Tensor]
+Entry = TypeVar("Entry")
 # Added by DataParallel, compile and trainers.
 WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
 MAX_TRIES = 3  # An active run may delete a checkpoint while it is being read.
@@ -223,7 +224,7 @@ def load_trained(
         loader = load_adapter_folder if source.is_adapter else load_folder
         module = _move(loader(source.path), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
-    stored, weights = read_stored(source, step)
+    stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
     task = _policy_task(source, model)
     if task is not None and (model is None or isinstance(model, ReinforcementTask)):
@@ -288,12 +289,14 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
     return replace(trained, signature=signature)
 
 
-def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights]:
-    """Find and read the weights of a step."""
+def read_stored(
+    source: Source, step: str | int, read: Callable[[Path], Mapping[str, Entry]]
+) -> tuple[StoredWeights, dict[str, Entry]]:
+    """Find the weights of a step, and `read` each of their files."""
     for attempt in range(MAX_TRIES):
         stored = source.weights(step)
         try:
-            weights = {n: v for path in stored.paths for n, v in read_weights(path).items()}
+            weights = {n: v for path in stored.paths for n, v in read(path).items()}
             break
         except FileNotFoundError:
             if attempt == MAX_TRIES - 1:

@@ -13,12 +13,13 @@ from coterie.errors import CoterieError, quoted
 from coterie.serving.loading.source import Source
 from coterie.serving.replacing import CHECK_S, MAX_CHECK_S
 from coterie.serving.replicas.invitation import Invitation
-from coterie.serving.replicas.model_files import ModelFiles
+from coterie.serving.replicas.model_files import run_files
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Frames
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, only_losses
-from coterie.stages.wire import FORWARDED, REPLICA
+from coterie.stages.transfer import send_files
+from coterie.stages.wire import FORWARDED, REPLICA, Message
 from coterie.transport.control.port_forwarder import cancel_all
 from coterie.transport.data.calls import CallLost
 
@@ -124,9 +125,11 @@ class ReplicaKeeper:
 
 async def send_weights(source: Source, step: str, agent: RemoteAgent) -> str:
     """Make a replica load the newest weights, and return their version."""
-    if source.is_huggingface:  # The replica fetches it, and keeps it in its cache.
-        files = ModelFiles(source.newest_version(), "", {})
+    if source.is_huggingface:
+        version = source.newest_version()
+        await agent.call("replica.load_pretrained", Message({"version": version}))
     else:
-        files = await asyncio.to_thread(ModelFiles.read, source, step)
-    await agent.send([FORWARDED, *files.frames()])
-    return files.version
+        version, files = await asyncio.to_thread(run_files, source, step)
+        values = {"version": version, "learner": source.learner}
+        await send_files(agent, "replica.load_run", source.name, files, **values)
+    return version

@@ -19,8 +19,9 @@ from coterie.serving.http.events import EMIT
 from coterie.serving.http.response import GENERATION_PATHS, JSON, Response
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.model import ServedModel
-from coterie.serving.replicas.model_files import LOAD, ModelFiles
+from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.replicas.wire import Frames, Request, response_frames
+from coterie.stages.transfer import in_background, receive_temporarily
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 from coterie.transport.data.calls import send_part
@@ -45,11 +46,28 @@ class Replica:
         model = self._app.model
         return Message({"name": model.name, "version": model.version, "chat": can_chat(model)})
 
-    async def load(self, files: ModelFiles) -> None:
-        """Switch to another model, while the current one keeps serving."""
-        offer = self._context.offer
+    @command
+    async def load_run(self, request: Message) -> None:
+        """Fetch a run's weights and switch to them, while the current model keeps serving."""
+        offer, values = self._context.offer, request.values
         job = {**offer["run"], "root": str(self._context.root)}
-        model = await asyncio.to_thread(open_sent, job, offer["model"], files)
+        with await receive_temporarily(self._context, request) as folder:
+            paths = {path.name: path for path in Path(folder).iterdir()}
+            files = ModelFiles(values["version"], values["learner"], paths)
+            model = await asyncio.to_thread(open_sent, job, offer["model"], files, folder)
+        await self._serve(model)
+
+    @command
+    async def load_pretrained(self, request: Message) -> None:
+        """Fetch a version of the served Hugging Face folder into the cache, and switch to it."""
+        name, version = self._context.offer["model"], request.values["version"]
+        if (folder := await in_background(lambda: received_model(name, version))) is None:
+            raise JobError(f"The server did not send {name}. Save it in safetensors format.")
+        model = await asyncio.to_thread(open_model, str(folder))
+        await self._serve(replace(model, name=name, version=version))
+
+    async def _serve(self, model: ServedModel) -> None:
+        offer = self._context.offer
         if self._app is None:
             self._app = await asyncio.to_thread(ServingApp, model, Limits(**offer["limits"]))
         else:
@@ -57,26 +75,22 @@ class Replica:
 
     async def respond(self, frames: Frames) -> Frames:
         """Handle a forwarded request."""
-        if bytes(frames[0]) == LOAD:
-            await self.load(ModelFiles.from_frames(frames))
-            return [b""]
         assert self._app is not None, "only replicas with a model get requests"
         return await respond(self._app, frames)
 
 
-def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
-    """Open a model from files that another machine sent. `options` go to `open_model`."""
-    if not files.files:
-        if (received := received_model(name, files.version)) is None:
-            raise JobError(f"The server did not send {name}. Save it in safetensors format.")
-        return replace(open_model(str(received), **options), name=name, version=files.version)
+def open_sent(
+    job: Mapping[str, Any], name: str, files: ModelFiles, parent: str | None = None, **options: Any
+) -> ServedModel:
+    """Open a received run in a temporary folder below `parent`. `options` go to `open_model`."""
     # Windows cannot delete weights that the model has mapped into memory.
-    with tempfile.TemporaryDirectory(prefix="coterie-", ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(
+        prefix="coterie-", dir=parent, ignore_cleanup_errors=True
+    ) as folder:
         # Code is imported from next to `runs`, so that must be a private folder.
         run = Path(folder, "runs", "sent")
         run.mkdir(parents=True)
-        if job.keys() - {"root"}:  # A Hugging Face folder has no job.
-            (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+        (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
         opened = open_model(files.write(run), **options)
     return replace(opened, name=name, version=files.version)
 

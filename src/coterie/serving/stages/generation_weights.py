@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
@@ -17,10 +16,12 @@ from coterie.errors import CheckpointError, JobError
 from coterie.llm.size import model_size
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
+from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
 from coterie.stages.pool import RemoteAgent
+from coterie.stages.transfer import send_files, tensor_file
 from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message
 
@@ -69,7 +70,7 @@ class GenerationWeights:
     model: ModelSource
     stored: TensorFiles
     lora: LoraSpec | None = None
-    adapter: TensorFiles | None = None
+    adapter: Header | None = None
 
     @classmethod
     def open(cls, source: Source, base: ModelSource, step: str) -> GenerationWeights:
@@ -83,9 +84,7 @@ class GenerationWeights:
         if (lora := source.spec.lora) is None:
             model = base.with_weights(trained.paths)
             return cls(trained.version, model, open_weights(model))
-        weights = cls(
-            trained.version, base, open_weights(base), lora, TensorFiles.open(trained.paths)
-        )
+        weights = cls(trained.version, base, open_weights(base), lora, Header.open(trained.paths))
         weights._check_adapter(source.path)
         return weights
 
@@ -93,7 +92,7 @@ class GenerationWeights:
         """Refuse an adapter with other layers than the job names, since no agent sees all."""
         assert self.adapter is not None
         expected = sum(part.adapter_params for part in self.size.parts(self.size.whole))
-        if sum(math.prod(each.shape) for each in self.adapter.index.values()) != expected:
+        if sum(math.prod(each.shape) for each in self.adapter.tensors.values()) != expected:
             raise CheckpointError(
                 "The trained adapter does not fit the model. Restore `task.model` and `task.lora` "
                 f"in {run / 'job.yaml'} to the values with which the run was trained."
@@ -113,12 +112,9 @@ class GenerationWeights:
         lora = self.lora and self.lora.model_dump(mode="json")
         loaded = await agent.call("generate.load", Message({**values, "lora": lora}))
         if self.adapter is not None:
-            for group in loaded.values["adapter_names"]:
-                request = await asyncio.to_thread(_read, self.adapter, group)
-                await agent.call("generate.set_adapter", request)
+            # The agent refuses to start if one of its tensors is missing.
+            wanted = set(loaded.values["adapter_names"])
+            files = tensor_file({n: t for n, t in self.adapter.tensors.items() if n in wanted})
+            name = f"an adapter for {self.model.name}"
+            await send_files(agent, "generate.fetch_adapter", name, files)
         return bool((await agent.call("generate.start")).values["splits_prompts"])
-
-
-def _read(tensors: TensorFiles, names: list[str]) -> Message:
-    """Read those of the named tensors that exist. The agent refuses to start without the others."""
-    return Message(tensors={name: tensors.read(name) for name in names if name in tensors.index})

@@ -1,8 +1,8 @@
-"""Describes a model and its cut points without loading it, and reads its weights in parts."""
+"""Describes a model and its cut points without loading it, and finds its weights."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -17,6 +17,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
+from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.inputs.preprocessing import arrange_inputs
@@ -32,35 +33,24 @@ from coterie.tasks.image_models import build_image_model
 from coterie.training.pipeline_stages import split_model
 from coterie.world import Layer
 
-PART_BYTES = 4 << 20  # Parts are small, because requests queue behind them on the link.
 NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch
 
 
 @dataclass(frozen=True)
 class MappedWeights:
-    """Memory-mapped tensors, which stay readable after a run deletes their file."""
+    """Maps a model's weights to byte ranges, which stay readable after a run deletes their file."""
 
     version: str
-    tensors: Mapping[str, Tensor]
+    tensors: Mapping[str, TensorEntry]
 
     @classmethod
     def open(cls, source: Source, step: str, module: nn.Module) -> MappedWeights:
         """Map a source's weights, or raise `CheckpointError` if they do not fit `module`."""
-        stored, weights = read_stored(source, step)
-        fitting = fitting_weights(module, weights)
-        own = module.state_dict().items()
-        return cls(stored.version, {name: fitting[name].to(like.dtype) for name, like in own})
-
-    def parts(self, names: Iterable[str]) -> Iterator[dict[str, Tensor]]:
-        """Yield the named tensors in parts, grouping the small ones."""
-        part: dict[str, Tensor] = {}
-        for name in names:
-            part[name] = self.tensors[name]
-            if sum(each.nbytes for each in part.values()) >= PART_BYTES:
-                yield part
-                part = {}
-        if part:
-            yield part
+        stored, entries = read_stored(source, step, lambda path: Header.open([path]).tensors)
+        shapes = {name: torch.empty(each.shape, device=NO_MEMORY) for name, each in entries.items()}
+        by_id = {id(shapes[name]): each for name, each in entries.items()}
+        fitting = fitting_weights(module, shapes)
+        return cls(stored.version, {name: by_id[id(each)] for name, each in fitting.items()})
 
 
 @dataclass(frozen=True)

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from torch import Tensor
-
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, plan_pipelines
-from coterie.errors import JobError
+from coterie.errors import CheckpointError, JobError
 from coterie.serving.http.app import Limits
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.pool import ReplicaPool
@@ -23,7 +21,7 @@ from coterie.serving.stages.planning_loop import Keeper, together
 from coterie.serving.stages.stage import write_order
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed, only_losses
-from coterie.stages.wire import Message
+from coterie.stages.transfer import send_files, tensor_file
 from coterie.transport.data.calls import CallLost
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -133,19 +131,13 @@ class PipelineKeeper(Keeper):
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
         if weights.version in versions:
             return
-        names = [
-            [n for each in layers for n in outline.weight_names[each]] for layers in plan.stages
-        ]
         try:
-            await together(map(store_weights, stages, map(weights.parts, names)))
-        except StageFailed as error:
-            if not versions:
+            await together(map(partial(send_layers, outline, weights), stages, plan.stages))
+        except (StageFailed, CheckpointError) as error:  # The file may have been overwritten.
+            if not versions and (isinstance(error, StageFailed) or not self.has_begun.is_set()):
                 raise
-            _LOGGER.warning(
-                "Sending newer weights failed (%s). Serving continues with step %s.",
-                error,
-                versions[0],
-            )
+            how = f"with step {versions[0]}" if versions else "once there are newer weights"
+            _LOGGER.warning("Sending the weights failed (%s). Serving continues %s.", error, how)
             return
         await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
         cuts = [layers[0] for layers in plan.stages[1:]]
@@ -171,11 +163,12 @@ class PipelineKeeper(Keeper):
                 del self._running[plan.name]
 
 
-async def store_weights(stage: RemoteAgent, parts: Iterator[dict[str, Tensor]]) -> None:
+async def send_layers(
+    outline: Outline, weights: MappedWeights, stage: RemoteAgent, layers: Sequence[str]
+) -> None:
     """Send new weights, while the stage keeps serving with its current ones."""
-    await stage.call("predict.clear")
-    for part in parts:
-        await stage.call("predict.store", Message(tensors=part))
+    tensors = {n: weights.tensors[n] for layer in layers for n in outline.weight_names[layer]}
+    await send_files(stage, "predict.fetch", outline.model.name, tensor_file(tensors))
 
 
 async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], index: int) -> None:

@@ -6,14 +6,16 @@ import gc
 import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 
-import safetensors.torch
 import torch
+from safetensors import safe_open
 from torch import Tensor, fx, nn
 
 from coterie.config.job import parse_job
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.machine.torch_device import device_id, device_time_s, free_bytes
+from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.signature import Signature
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import name_outputs
@@ -26,6 +28,7 @@ from coterie.serving.stages.outline import (
     named_tensors,
     pass_sample,
 )
+from coterie.stages.transfer import receive_temporarily
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 
@@ -43,8 +46,8 @@ class PredictionStage:
     ) -> None:
         self.module: nn.Module = nn.Identity()
         self._build, self._device = build or partial(_build_offered, context), context.device
-        self._file = tempfile.TemporaryFile()  # noqa: SIM115, it lasts as long as the process
-        self._stored_bytes: list[int] = []  # the size of each part in the file
+        self._context = context
+        self._received: tempfile.TemporaryDirectory[str] | None = None
 
     @command
     def measure(self, order: Message) -> Message:
@@ -64,16 +67,11 @@ class PredictionStage:
         )
 
     @command
-    def clear(self, request: Message) -> None:
-        """Discard the weights that have been stored."""
-        self._file.seek(0)
-        self._file.truncate()
-        self._stored_bytes.clear()
-
-    @command
-    def store(self, part: Message) -> None:
-        """Keep some weights for the next `load`."""
-        self._stored_bytes.append(self._file.write(safetensors.torch.save(part.tensors)))
+    async def fetch(self, request: Message) -> None:
+        """Fetch the weights for the next `load`."""
+        if self._received is not None:
+            self._received.cleanup()
+        self._received = await receive_temporarily(self._context, request)
 
     @command
     def load(self, order: Message) -> None:
@@ -84,16 +82,15 @@ class PredictionStage:
         """
         self._unload()
         signature, cuts, index = _read_order(order)
-        for place in (NO_MEMORY, IN_MEMORY):
-            module = cut_model(self._build(place), signature, cuts)[index]
-            self._file.seek(0)
-            for num_bytes in self._stored_bytes:
-                weights = safetensors.torch.load(self._file.read(num_bytes))
-                module.load_state_dict(weights, strict=False, assign=True)
-            if not any(tensor.is_meta for tensor in named_tensors(module).values()):
-                break
+        assert self._received is not None
+        with self._received as folder:
+            (path,) = Path(folder).glob("*.safetensors")
+            for place in (NO_MEMORY, IN_MEMORY):
+                module = cut_model(self._build(place), signature, cuts)[index]
+                module.load_state_dict(_read_weights(path, module), strict=False, assign=True)
+                if not any(tensor.is_meta for tensor in named_tensors(module).values()):
+                    break
         self.module = module.eval().to(self._device)
-        self.clear(Message())
 
     def _unload(self) -> None:
         was_traced, self.module = isinstance(self.module, fx.GraphModule), nn.Identity()
@@ -106,6 +103,15 @@ class PredictionStage:
         inputs = [tensor.to(self._device) for tensor in request.tensors.values()]
         with torch.inference_mode():
             return Message(tensors=dict(name_outputs(self.module(*inputs))))
+
+
+def _read_weights(path: Path, module: nn.Module) -> dict[str, Tensor]:
+    own, weights = module.state_dict(), {}
+    for name in own.keys() & Header.open([path]).tensors.keys():
+        # Mapped pages count as this process's memory until the file is closed.
+        with safe_open(path, framework="pt") as file:
+            weights[name] = file.get_tensor(name).to(own[name].dtype, copy=True)
+    return weights
 
 
 def _build_offered(context: StageContext, device: str) -> nn.Module:

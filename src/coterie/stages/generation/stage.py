@@ -7,6 +7,8 @@ import importlib
 import itertools
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError
@@ -26,17 +29,17 @@ from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.stages.generation.shard_runner import ShardRunner, choose_shard_runner
 from coterie.stages.generation.wire import Json, read_batch, sample_as_written
+from coterie.stages.transfer import receive_temporarily
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
 
-ADAPTER_TENSORS = 14  # in one message, which is one block of Llama
 FEW_TOKENS = 16  # Their activations are too small to fragment the heap.
 RELEASE_FRACTION = 0.95  # of the memory limit
 LOGIT_ROWS = 16  # at a time, because a row can take a megabyte
 
 
 class GenerationStage:
-    """Is prepared with `load`, `set_adapter` and `start`, and then computes batches in order."""
+    """Is prepared with `load`, `fetch_adapter` and `start`, and then computes batches in order."""
 
     shard: CausalShard
     runner: ShardRunner
@@ -51,13 +54,14 @@ class GenerationStage:
         if self._task.get("lora"):
             require_package("peft", "LoRA")
             importlib.import_module("peft")
-        self._unset: set[str] = set()  # the adapter's tensors that have not arrived yet
+        self._adapter: TemporaryDirectory[str] | None = None
         self._next_number = self._last_position = 0
 
     @command
     def unload(self, request: Message) -> None:
         """Free the shard and its caches."""
         vars(self).pop("runner", None)
+        self._delete_adapter_file()
         if vars(self).pop("shard", None) is not None:
             gc.collect()
             release_freed_memory()
@@ -65,7 +69,7 @@ class GenerationStage:
 
     @command
     def load(self, request: Message) -> Message:
-        """Build a shard, and return the names of the adapter's tensors that it needs, in groups."""
+        """Build a shard, and return the names of the adapter's tensors that it needs."""
         self.unload(request)
         values, device = request.values, self._context.device
         source = ModelSource.from_json(values["source"])
@@ -79,28 +83,34 @@ class GenerationStage:
         self._weights = open_weights(source)
         self.shard = build_shard(source, Shard(**values["shard"]), self._weights, options)
         self._last_position = model_context_tokens(self.shard.model.config.get_text_config()) - 1
-        names = list(self.shard.trained_parameters())
-        self._unset = set(names)
-        starts = range(0, len(names), ADAPTER_TENSORS)
-        return Message({"adapter_names": [names[n : n + ADAPTER_TENSORS] for n in starts]})
+        return Message({"adapter_names": list(self.shard.trained_parameters())})
 
     @command
-    def set_adapter(self, request: Message) -> None:
-        """Set some of the adapter's tensors."""
-        parameters = self.shard.trained_parameters()
-        for name, values in request.tensors.items():
-            if parameters[name].shape == values.shape:
-                parameters[name].detach().copy_(values)
-                self._unset.discard(name)
+    async def fetch_adapter(self, request: Message) -> None:
+        """Fetch this shard's part of the adapter."""
+        self._adapter = await receive_temporarily(self._context, request)
+
+    def _set_adapter(self) -> None:
+        paths = Path(self._adapter.name).glob("*.safetensors") if self._adapter else ()
+        adapter = TensorFiles.open(paths)
+        for name, parameter in self.shard.trained_parameters().items():
+            if name not in adapter.index or adapter.index[name].shape != parameter.shape:
+                raise CheckpointError(
+                    f"The run has no weights that fit {name}. Restore `task.model` and "
+                    "`task.lora` in its job.yaml to the values with which it was trained."
+                )
+            parameter.detach().copy_(adapter.read(name))
+
+    def _delete_adapter_file(self) -> None:
+        if self._adapter is not None:
+            self._adapter.cleanup()
+            self._adapter = None
 
     @command
     def start(self, request: Message) -> Message:
         """Optimize the shard, and report whether it can read prompts in chunks."""
-        if self._unset:
-            raise CheckpointError(
-                f"The run has no weights that fit {min(self._unset)}. Restore `task.model` and "
-                "`task.lora` in its job.yaml to the values with which it was trained."
-            )
+        self._set_adapter()
+        self._delete_adapter_file()
         self.runner = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
         release_freed_memory()
         return Message({"splits_prompts": self.runner.splits_prompts})

@@ -10,7 +10,8 @@ import functools
 import hashlib
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
 from typing import Annotated
 
@@ -106,3 +107,26 @@ class BlockServer:
             return read_ranges(self._blocks[block])
         except (KeyError, OSError):
             raise FetchError("The run no longer has a requested file. Join again.") from None
+
+
+class Offers:
+    """The blocks that one agent may request at present."""
+
+    def __init__(self) -> None:
+        self._servers: list[BlockServer] = []
+
+    @contextmanager
+    def open(self) -> Iterator[BlockServer]:
+        """Yield a server whose files are offered until the context exits."""
+        self._servers.append(server := BlockServer())
+        try:
+            yield server
+        finally:
+            self._servers.remove(server)
+
+    def respond(self, agent: str, block: bytes) -> bytes:
+        """Return the offered block that has this hash."""
+        for server in self._servers.copy():
+            with suppress(FetchError):
+                return server.respond(agent, block)
+        raise FetchError("The run does not offer the requested weights. Join again.")

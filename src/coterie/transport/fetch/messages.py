@@ -13,6 +13,7 @@ from coterie.transport.fetch.files import Listing
 NEEDED_MODELS, MODEL_LISTING, MODEL_BLOCKS = "needed models", "model listings", "model files"
 BACKUP_STATUS, BACKUP_BLOCKS = "backup status", "backup files"
 DATA_LISTING, RUN_LISTING = "data listings", "run listings"
+WEIGHT_BLOCKS = "weights"
 
 
 class Message(BaseModel, frozen=True):
@@ -55,6 +56,14 @@ class ModelListing(Message, frozen=True):
     files: Listing = Field(default_factory=dict)
     commit: Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")] | None = None
     reason: str = ""
+
+
+class WeightsListing(Message, frozen=True):
+    """The files that a stage or a replica is told to fetch."""
+
+    model: str
+    files: Listing
+    shows_progress: bool
 
 
 class BackupReport(Message, frozen=True):

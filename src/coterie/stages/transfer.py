@@ -1,0 +1,112 @@
+"""Sends files to a stage or a replica over the fetch channel, without importing torch.
+
+The coordinator lists the files in a command, and offers their blocks until that command returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from coterie.data.pretrained import model_cache
+from coterie.machine.atomic_file import replace_file
+from coterie.machine.byte_ranges import ByteRange
+from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
+from coterie.stages.wire import Message
+from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.files import block_hash
+from coterie.transport.fetch.messages import WEIGHT_BLOCKS, WeightsListing
+
+if TYPE_CHECKING:
+    from coterie.stages.pool import RemoteAgent
+    from coterie.stages.worker import StageContext
+
+Files = Mapping[str, Sequence[ByteRange]]
+Result = TypeVar("Result")
+
+
+def tensor_file(tensors: Mapping[str, TensorEntry]) -> Files:
+    """Compose a safetensors file. Its name tells the stages of one machine apart."""
+    name = block_hash(json.dumps(sorted(tensors)).encode())[:32]
+    return {f"{name}.safetensors": Header(tensors, {}).ranges()}
+
+
+async def send_files(
+    agent: RemoteAgent, command: str, model: str, files: Files, **values: Any
+) -> Message:
+    """Run a command that receives files of a model, and return its response."""
+    with agent.offers.open() as blocks:
+        described = await in_background(lambda: {n: blocks.add_ranges(files[n]) for n in files})
+        listing = WeightsListing(model=model, files=described, shows_progress=not agent.is_local)
+        return await agent.call(command, Message({**values, "files": listing.model_dump_json()}))
+
+
+async def receive_into(context: StageContext, request: Message, folder: Path) -> None:
+    """Add the files of `send_files` to a folder of the cache."""
+    listing = WeightsListing.decode(request.values["files"])
+
+    def receive() -> None:
+        with model_cache.transfer_lock(folder):
+            _download(context, listing, folder)
+
+    await in_background(receive)
+
+
+async def receive_temporarily(
+    context: StageContext, request: Message
+) -> tempfile.TemporaryDirectory[str]:
+    """Return a private folder with the files of `send_files`, for weights that soon change.
+
+    An interrupted transfer stays in the cache, where that of any later version replaces it.
+    """
+    listing = WeightsListing.decode(request.values["files"])
+
+    def receive() -> tempfile.TemporaryDirectory[str]:
+        models = model_cache.writable_models_folder()
+        folder = models / block_hash(json.dumps([listing.model, *listing.files]).encode())[:32]
+        with model_cache.transfer_lock(folder):
+            _download(context, listing, folder)
+            # Windows cannot delete weights that a model has mapped into memory.
+            private = tempfile.TemporaryDirectory(dir=models, ignore_cleanup_errors=True)
+            for path in list(folder.iterdir()):
+                replace_file(path, Path(private.name, path.name))
+            folder.rmdir()
+        return private
+
+    return await in_background(receive)
+
+
+def _download(context: StageContext, listing: WeightsListing, folder: Path) -> None:
+    assert context.fetch is not None
+    with suppress(OSError):  # The download explains what is wrong with the disk.
+        model_cache.mark_used(folder, listing.model)
+    Download(
+        partial(context.fetch, WEIGHT_BLOCKS),
+        folder,
+        f"the weights of {listing.model}",
+        model_cache.DISK_REMEDY,
+        shows_progress=listing.shows_progress,
+    ).run(listing.files)
+
+
+async def in_background(function: Callable[[], Result]) -> Result:
+    """Run a function in a thread. Unlike with `asyncio.to_thread`, Ctrl-C does not wait for it."""
+    result = Future[Result]()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="transfer", daemon=True).start()
+    return await asyncio.wrap_future(result)
