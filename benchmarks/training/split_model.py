@@ -58,9 +58,10 @@ from benchmarks.training.split_model_runs import (
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.hub import download
 from coterie.data.pretrained.loading import load_tokenizer
-from coterie.data.pretrained.weights import ModelSource, open_weights, trained_tensors
+from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.tasks.fine_tuning import LanguageModel
+from coterie.training.sharded_state import trained_tensors
 
 AGENTS = (*CORES,)
 NUM_TRAIN, NUM_VALIDATION = 512, 4

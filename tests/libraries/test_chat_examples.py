@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from coterie.data.pretrained.loading import load_config, load_tokenizer, pretrained_errors
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.errors import JobError
 from coterie.llm.chat_examples import IGNORED, load_examples, tokenize_file
 from coterie.llm.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt

@@ -16,7 +16,6 @@ from typer.testing import CliRunner
 from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
 from coterie.config.job import parse_job
-from coterie.data.pretrained.weights import trained_tensors
 from coterie.errors import CoterieError
 from coterie.launch.choose_trainer import launch
 from coterie.launch.split_choice import is_split
@@ -27,6 +26,7 @@ from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.stages.training import compression
+from coterie.training.sharded_state import trained_tensors
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
 from tests.stages.threads import SLOW, use_threads
 from tests.support.refusals import refusal

@@ -14,12 +14,11 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import coterie
-from coterie.data.pretrained.weights import trained_tensors
 from coterie.data.pretrained.weights_files import BLOCK_BYTES, TensorFiles
 from coterie.errors import CheckpointError
 from coterie.launch.result import RunResult
 from coterie.runs.checkpoints import best_weights, checkpoint
-from coterie.training.sharded_state import ShardedState
+from coterie.training.sharded_state import ShardedState, trained_tensors
 from coterie.training.snapshot import Snapshot
 
 WEIGHTS = {

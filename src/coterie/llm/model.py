@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +13,8 @@ from torch import Tensor, nn
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate
-from coterie.data.pretrained.loading import load_tokenizer, pretrained_errors
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.loading import load_tokenizer, without_progress_bars
 from coterie.errors import JobError, quoted
 from coterie.llm.seeds import named_seed
 from coterie.machine.torch_device import fork_random_state
@@ -132,20 +131,6 @@ def keep_only_adapter_in_state(model: nn.Module) -> None:
 
     model.register_state_dict_post_hook(drop_frozen)  # type: ignore[no-untyped-call]
     model.register_load_state_dict_post_hook(allow_frozen_missing)  # type: ignore[no-untyped-call]
-
-
-@contextmanager
-def without_progress_bars() -> Iterator[None]:
-    """Hide the progress bars of transformers, which would break into a command's output."""
-    from transformers.utils import logging
-
-    was_enabled = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            logging.enable_progress_bar()
 
 
 def quantized_bits(model: Any, bits: int | None) -> dict[Tensor, int]:

@@ -15,7 +15,7 @@ from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
-from coterie.data.pretrained.loading import pretrained_errors
+from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError
 from coterie.tasks.building.references import instantiate, resolve

@@ -17,11 +17,15 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.data.pretrained.weights_files import TensorFiles, TensorPlace
+from coterie.data.pretrained.weights_files import (
+    TensorFiles,
+    TensorPlace,
+)
 from coterie.errors import CheckpointError
 from coterie.machine.byte_ranges import LocalFile
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.manifest import read_meta, shard_file, shard_files
+from coterie.runs.checkpoints.stored_weights import BEST, find_weights
 from coterie.training.optimizer_state import COUNTS
 from coterie.training.serialization import open_state, pack_state, unpack_state
 from coterie.training.snapshot import MODEL_FILE
@@ -152,3 +156,8 @@ def _disk_error(error: OSError) -> CheckpointError:
         f"The training state could not be written: {error.strerror or error}. Check the free "
         "space and the permissions of the run folder."
     )
+
+
+def trained_tensors(run: Path, step: str | int = BEST) -> TensorFiles:
+    """Open the trained weights of a run, which are named as in the whole model."""
+    return TensorFiles.open(find_weights(run, step).paths)

@@ -11,7 +11,7 @@ from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.loading import pretrained_errors
+from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.received_models import read_origin, received_model
 from coterie.errors import JobError
 

@@ -8,8 +8,13 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.errors import JobError, quoted
+
+HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
+
+
 CONFIG_FILE, ADAPTER_FILE = "config.json", "adapter_config.json"
-INDEX_FILE = "model.safetensors.index.json"
+SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 TEMPLATES = "additional_chat_templates"
 TEXT_SUFFIXES = ("json", "txt", "jinja", "model", "tiktoken", "spm", "codes")
 SENDABLE_FILES = re.compile(
@@ -86,3 +91,33 @@ def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Pa
         )
     except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
         return cached_snapshot(name, revision)
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """Return the files that `from_pretrained` would read."""
+    if (folder / SINGLE_FILE).is_file():
+        return [folder / SINGLE_FILE]
+    names = indexed_files(folder / INDEX_FILE) if (folder / INDEX_FILE).is_file() else []
+    paths = [folder / name for name in names]
+    return paths if all(map(Path.is_file, paths)) else []
+
+
+def indexed_files(index: Path) -> list[str]:
+    """Return the names of the files that a model's index lists."""
+    try:
+        return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise JobError(
+            f"{index} is not a valid index ({quoted(error):.200}). Save or download the model "
+            "again."
+        ) from error
+
+
+def is_hub_name(name: str) -> bool:
+    """Check whether a name has the form OWNER/MODEL, and is not meant as a local path.
+
+    >>> is_hub_name("HuggingFaceTB/SmolLM2-135M"), is_hub_name("./models"), is_hub_name("support")
+    (True, False, False)
+    """
+    is_file = name.endswith((".safetensors", ".pt", ".pth", ".yaml"))
+    return bool(HUB_NAME.fullmatch(name)) and not is_file and not Path(name).parent.exists()

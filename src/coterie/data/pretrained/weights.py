@@ -15,6 +15,7 @@ from typing import Any
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate, pinned
 from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.model_files import INDEX_FILE, SINGLE_FILE, indexed_files, weight_files
 from coterie.data.pretrained.weights_cache import CachedTensor, WeightsCache
 from coterie.data.pretrained.weights_files import (
     DTYPE_NAMES,
@@ -24,17 +25,10 @@ from coterie.data.pretrained.weights_files import (
     TensorInfo,
     TensorPlace,
 )
-from coterie.data.pretrained.weights_hub import (
-    INDEX_FILE,
-    SINGLE_FILE,
-    HubFile,
-    hub_files,
-    indexed_files,
-)
+from coterie.data.pretrained.weights_hub import HubFile, hub_files
 from coterie.errors import JobError
-from coterie.runs.checkpoints.stored_weights import BEST, find_weights
 
-__all__ = ["ModelSource", "StoredTensors", "TensorInfo", "open_weights", "trained_tensors"]
+__all__ = ["ModelSource", "StoredTensors", "TensorInfo", "open_weights"]
 
 
 @dataclass(frozen=True)
@@ -58,7 +52,7 @@ class ModelSource:
         config = load_config(name, None if is_folder else revision, spec.trust_remote_code)
         values = json.loads(json.dumps(config.to_dict()))
         source = cls(name, revision, spec.trust_remote_code, values)
-        return source._with_files(_folder_files(Path(name))) if is_folder else source
+        return source._with_files(weight_files(Path(name))) if is_folder else source
 
     @classmethod
     def named(
@@ -128,11 +122,6 @@ def open_weights(source: ModelSource) -> TensorFiles:
     return TensorFiles({name: TensorPlace(each.info, each, 0) for name, each in tensors.items()})
 
 
-def trained_tensors(run: Path, step: str | int = BEST) -> TensorFiles:
-    """Open the trained weights of a run, which are named as in the whole model."""
-    return TensorFiles.open(find_weights(run, step).paths)
-
-
 def local_weights(source: ModelSource) -> TensorFiles | None:
     """Open a model's whole files if this machine has them all, and otherwise return None."""
     if source.files is None:
@@ -184,15 +173,6 @@ def _open_unchanged(files: tuple[str, ...], stamp: str) -> TensorFiles:
     if not files or _stamp(files) != stamp:
         raise FileNotFoundError(files)
     return TensorFiles.open(map(Path, files))
-
-
-def _folder_files(folder: Path) -> list[Path]:
-    """Return the files that `from_pretrained` would read."""
-    if (folder / SINGLE_FILE).is_file():
-        return [folder / SINGLE_FILE]
-    names = indexed_files(folder / INDEX_FILE) if (folder / INDEX_FILE).is_file() else []
-    paths = [folder / name for name in names]
-    return paths if all(map(Path.is_file, paths)) else []
 
 
 def _stamp(files: Sequence[str]) -> str:

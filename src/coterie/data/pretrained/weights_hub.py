@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
-from coterie.data.pretrained.loading import pretrained_errors
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.model_files import INDEX_FILE, SINGLE_FILE, indexed_files
 from coterie.errors import JobError, quoted
 from coterie.machine.byte_ranges import LocalFile
 
-SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 MAX_TRIES = 3
 PROBE_TIMEOUT_S = 3.0
 
@@ -112,14 +111,3 @@ def hub_files(model: str, commit: str | None) -> list[HubFile]:
     except JobError:  # Small models have no index. Other causes recur when the file is read.
         return [single]
     return [HubFile(model, commit, name) for name in indexed_files(index)]
-
-
-def indexed_files(index: Path) -> list[str]:
-    """Return the names of the files that a model's index lists."""
-    try:
-        return sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise JobError(
-            f"{index} is not a valid index ({quoted(error):.200}). Save or download the model "
-            "again."
-        ) from error

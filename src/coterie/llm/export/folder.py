@@ -13,13 +13,13 @@ from typing import Any
 
 import torch
 
+from coterie.data.pretrained.loading import without_progress_bars
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE
 from coterie.errors import JobError, quoted
 from coterie.llm.chat_template import end_token_ids
 from coterie.llm.export.merge import (
     is_adapted,
 )
-from coterie.llm.model import without_progress_bars
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_modules import base_model
 

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.data.pretrained.model_files import SINGLE_FILE
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import (
     BLOCK_BYTES,
@@ -22,7 +23,6 @@ from coterie.data.pretrained.weights_files import (
     bytes_of,
     file_header,
 )
-from coterie.data.pretrained.weights_hub import SINGLE_FILE
 from coterie.errors import JobError
 from coterie.llm.export.folder import (
     stop_at_end_of_turn,

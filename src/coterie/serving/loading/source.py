@@ -9,7 +9,8 @@ from pathlib import Path
 from coterie.config.job import Job, load_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
-from coterie.data.pretrained.hub import download, is_hub_name
+from coterie.data.pretrained.hub import download
+from coterie.data.pretrained.model_files import is_hub_name
 from coterie.errors import JobError
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
