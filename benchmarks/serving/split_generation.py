@@ -41,7 +41,7 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from benchmarks.testbed import Bed, Host, testbed
 from benchmarks.testbed.links import why_unshaped
 from benchmarks.testbed.memory import evict_from_page_cache
-from coterie.data.pretrained.hub import download
+from coterie.data.pretrained.model_files import download
 from coterie.machine.memory_limit import parse_size
 from coterie.machine.resources import granted_cores
 from coterie.serving.http.access import Access

@@ -56,8 +56,8 @@ from benchmarks.training.split_model_runs import (
     enforced_testbed,
 )
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.hub import download
 from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.model_files import download
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.tasks.fine_tuning import LanguageModel

@@ -34,14 +34,14 @@ MOVED = {
         "backup_folder backup_job find_run liveness overview requests run_folder run_lock"
     ),
     ("runs", "runs.log"): ("audit event_log event_text events plan_text process_logs"),
-    ("serving", "data.pretrained"): "hub",
+    ("serving", "data.pretrained"): "adapter_folder",
     ("serving", "llm"): "generation",
     ("serving", "serving.exports"): "export export_folder export_split",
     ("serving", "serving.inputs"): (
         "choose_preprocessing extra_column input_forms longest_input made_up_inputs preprocessing"
         " raw_tables"
     ),
-    ("serving", "serving.loading"): "adapter_folder language_run load open source",
+    ("serving", "serving.loading"): "language_run load open source",
     ("serving", "serving.models"): (
         "conversation huggingface language_model model policy sentence_embeddings torch_model"
     ),
@@ -124,6 +124,7 @@ FORMER = {
     ),
     "data.images": "serving.image_folders serving.images",
     "data.json_samples": "serving.json_samples",
+    "data.pretrained.model_files": "serving.hub",
     "data.sample_files": "serving.input_files",
     "deploy.check.manifests": ".folder",
     "deploy.check.references": ".pods",

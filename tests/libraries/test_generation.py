@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from coterie.data.pretrained import hub
+from coterie.data.pretrained import model_files
 from coterie.errors import JobError
 from coterie.llm.generation import choose_runner, linear, packed_runner
 from coterie.llm.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
@@ -293,6 +293,6 @@ def test_hub_names_are_downloaded_at_the_adapter_s_revision(adapter, tmp_path, m
     file.write_text(json.dumps(json.loads(file.read_text()) | named))
     assert load_engine("org/tuned").path == FAST
     assert not folders
-    hub.download.cache_clear()
+    model_files.download.cache_clear()
     with pytest.raises(JobError, match="neither a run folder"):
         load_engine("runs/none")

@@ -251,7 +251,7 @@ def test_a_merged_model_stops_where_its_responses_end(root: Path) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "message"),
-    [("BertForMaskedLM", "reads later tokens"), ("BertModel", "not a complete language model")],
+    [("BertForMaskedLM", "reads later tokens"), ("BertModel", "has no weights for")],
 )
 def test_an_encoder_is_refused(root: Path, kind: str, message: str) -> None:
     tiny_models.bert(kind).save_pretrained("base")

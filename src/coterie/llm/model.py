@@ -13,11 +13,10 @@ from torch import Tensor, nn
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate
-from coterie.data.pretrained.errors import pretrained_errors
-from coterie.data.pretrained.loading import load_tokenizer, without_progress_bars
+from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError, quoted
 from coterie.llm.seeds import named_seed
-from coterie.machine.torch_device import fork_random_state
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
 
@@ -28,26 +27,15 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
     Raises:
         JobError: If the model cannot be loaded, or is not the one that the job has pinned.
     """
-    require_package("transformers", "a language model")
-    import transformers
-
     check_unchanged(spec, root)
     name, revision = locate(spec, root, with_weights=True)
-    with pretrained_errors(name), fork_random_state(), without_progress_bars():
-        model, report = transformers.AutoModelForCausalLM.from_pretrained(
-            name,
-            revision=revision,
-            dtype=dtype,
-            use_safetensors=True,
-            trust_remote_code=spec.trust_remote_code,
-            output_loading_info=True,
-        )
-    if missing := sorted(report["missing_keys"]):
-        raise JobError(
-            f"{spec.model} is not a complete language model, because it has no weights for "
-            f"{missing[0]}. Choose a model that generates text."
-        )
-    return model
+    return load_model(
+        name,
+        "AutoModelForCausalLM",
+        revision=revision,
+        dtype=dtype,
+        trust_remote_code=spec.trust_remote_code,
+    )
 
 
 def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:

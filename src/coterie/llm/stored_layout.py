@@ -10,11 +10,15 @@ from __future__ import annotations
 import copy
 import functools
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torch import Tensor
+
+from coterie.data.pretrained.errors import check_weights, contradiction
+from coterie.data.pretrained.weights_files import TensorInfo
 
 
 @dataclass
@@ -49,6 +53,31 @@ def stored_groups(model: Any, stored_names: Iterable[str]) -> list[StoredGroup]:
         if target is not None:
             groups.setdefault(target, StoredGroup(target, converter)).sources[name] = pattern
     return [*groups.values()]
+
+
+def check_stored(
+    model: Any, index: Mapping[str, TensorInfo], needed: Collection[Tensor] | None = None
+) -> None:
+    """Raise JobError unless files have a model's tensors, or the `needed` ones. None is read."""
+    state, source = model.state_dict(keep_vars=True), model.config.name_or_path
+    needed = set(state.values() if needed is None else needed)
+    found: dict[str, Tensor] = {}
+    for group in stored_groups(model, index):
+        if state[group.target] in needed:
+            try:
+                found |= group.load(model, lambda name: torch.empty(index[name][1], device="meta"))
+            except (RuntimeError, ValueError) as error:
+                raise contradiction(source, f"the parts of {group.target} do not fit") from error
+    missing = needed - {state[name] for name in found}  # Tied weights need only one of their names.
+    check_weights(
+        source,
+        [name for name, tensor in state.items() if tensor in missing],
+        [
+            (n, each.shape, state[n].shape)
+            for n, each in found.items()
+            if each.shape != state[n].shape
+        ],
+    )
 
 
 def _conversion_rules(model: Any) -> list[Any]:

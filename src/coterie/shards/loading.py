@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.data.pretrained.errors import contradiction
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
-from coterie.errors import JobError
 from coterie.llm.frozen import freeze
 from coterie.llm.model import (
     MIN_END_BITS,
@@ -25,7 +25,7 @@ from coterie.llm.skeleton import (
     tensors_of,
     with_empty_adapter,
 )
-from coterie.llm.stored_layout import StoredGroup, stored_groups
+from coterie.llm.stored_layout import StoredGroup, check_stored, stored_groups
 from coterie.model_split import Shard
 from coterie.shards.options import ShardOptions
 
@@ -46,14 +46,8 @@ def load_shard(
     device = torch.device(options.device)
     base = empty_model(source, torch.float32 if options.trains_all else options.dtype)
     _compute_buffers(base, shard)
+    check_stored(base, weights.index, own_tensors(base, blocks_of(base), shard))
     loaded = _read(base, shard, weights, options)
-    own = own_tensors(base, blocks_of(base), shard)
-    for name, tensor in base.state_dict(keep_vars=True).items():
-        if tensor in own and tensor not in loaded:
-            raise JobError(
-                f"{source.name} is not a complete language model, because it has no weights for "
-                f"{name}. Choose a model that generates text."
-            )
     model = with_empty_adapter(base, options.lora)
     blocks = blocks_of(model)
     if options.lora is not None:
@@ -92,12 +86,13 @@ def _read(
     for group in own_groups(model, shard, weights.index):
         for name, values in group.load(model, weights.read).items():
             empty = state[name]
-            if values.shape != empty.shape:
-                raise _contradiction(f"{name} has the shape {tuple(values.shape)}")
             if empty in ends:
                 row_sums = values.sum(-1)
                 if not sums.setdefault(empty, row_sums).equal(row_sums):
-                    raise _contradiction(f"{name} differs from the weights that it is tied to")
+                    raise contradiction(
+                        model.config.name_or_path,
+                        f"{name} differs from the weights that it is tied to",
+                    )
             if empty in loaded:
                 continue
             if not isinstance(empty, nn.Parameter):
@@ -108,13 +103,6 @@ def _read(
                 bits = max(options.bits, MIN_END_BITS) if empty in ends else options.bits
                 loaded[empty] = freeze(values, bits, empty.dtype, device)
     return loaded
-
-
-def _contradiction(found: str) -> JobError:
-    return JobError(
-        f"The model's weights do not match its configuration, because {found}. Correct its "
-        "config.json, or save the model again."
-    )
 
 
 def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> set[Tensor]:

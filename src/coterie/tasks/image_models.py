@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,8 +13,10 @@ from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.installed import require_package
+from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
-from coterie.data.pretrained.received_models import received_model
+from coterie.data.pretrained.loading import load_config, load_image_processor
+from coterie.data.pretrained.whole_model import head_weights, load_model
 from coterie.errors import JobError
 from coterie.tasks.building.references import instantiate, resolve
 from coterie.tasks.datasets.samples import built
@@ -35,9 +35,7 @@ def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -
         return built("model", given if isinstance(given, nn.Module) else create)
     if spec.pretrained is None:
         return small_network(spec.shape, len(spec.classes))
-    is_own = os.path.isdir(Path(root, spec.pretrained))
-    sent = None if is_own else received_model(spec.pretrained, with_weights=is_pretrained)
-    source = str(sent or locate_model(spec.pretrained, root))
+    source = locate_model(spec.pretrained, root, with_weights=is_pretrained)
     return pretrained_classifier(source, spec.classes, is_pretrained)
 
 
@@ -70,9 +68,9 @@ def _start_at_zero(head: nn.Module) -> None:
         nn.init.zeros_(parameter)
 
 
-def locate_model(name: str, root: str | Path) -> str:
+def locate_model(name: str, root: str | Path, with_weights: bool = False) -> str:
     """Return the folder or Hub ID of a model. A name such as `resnet18` is looked up in timm."""
-    if (folder := Path(root, name)).is_dir():
+    if folder := find_folder(name, root, with_weights=with_weights):
         return str(folder)
     if name.startswith("timm/"):
         require_package("timm", f"the model {name}")
@@ -95,29 +93,27 @@ def locate_model(name: str, root: str | Path) -> str:
 
 def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bool) -> nn.Module:
     """Load a transformers or timm model with a head for these classes."""
-    with _loading(source) as transformers:
-        config = transformers.AutoConfig.from_pretrained(
-            source,
-            num_labels=len(classes),
-            id2label=dict(enumerate(classes)),
-            label2id={name: number for number, name in enumerate(classes)},
-            trust_remote_code=False,
+    config = load_config(
+        source,
+        num_labels=len(classes),
+        id2label=dict(enumerate(classes)),
+        label2id={name: number for number, name in enumerate(classes)},
+    )
+    import transformers
+
+    if type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:
+        raise JobError(
+            f"{source} is a {config.model_type} model, which cannot classify images. Choose "
+            "one such as microsoft/resnet-50 or facebook/dinov2-small."
         )
-        if type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:
-            raise JobError(
-                f"{source} is a {config.model_type} model, which cannot classify images. Choose "
-                "one such as microsoft/resnet-50 or facebook/dinov2-small."
-            )
-        loader = transformers.AutoModelForImageClassification
-        # Half precision would round small updates away, and is very slow on most CPUs.
-        options = {"dtype": torch.float32, "trust_remote_code": False}
-        model: nn.Module
-        if not is_pretrained:
-            model = loader.from_config(config, **options)
-            return model
-        model = loader.from_pretrained(
-            source, config=config, ignore_mismatched_sizes=True, use_safetensors=True, **options
-        )
+    # Half precision would round small updates away, and is very slow on most CPUs.
+    options = {"config": config, "dtype": torch.float32, "trust_remote_code": False}
+    model: nn.Module
+    if not is_pretrained:
+        with pretrained_errors(source):
+            model = transformers.AutoModelForImageClassification.from_config(**options)
+        return model
+    model = load_model(source, "AutoModelForImageClassification", new_weights=_new_head, **options)
     *_, head = (part for part in model.modules() if isinstance(part, nn.Linear | nn.Conv2d))
     if len(head.weight) == len(classes):
         _start_at_zero(head)
@@ -126,20 +122,28 @@ def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bo
     return model
 
 
+def _new_head(model: Any) -> set[str]:
+    """Return the names of the weights that a pretrained backbone need not have."""
+    if head := head_weights(model):
+        # BEiT adds a normalised pooler for classification.
+        return head | {name for name in model.state_dict() if ".pooler." in name}
+    # The models of timm have no separate backbone, and distilled ones have two heads.
+    layers = [each for each in model.named_modules() if isinstance(each[1], nn.Linear | nn.Conv2d)]
+    heads = [name for name, layer in layers[-2:] if len(layer.weight) == model.config.num_labels]
+    return {f"{name}.{kind}" for name in heads for kind in ("weight", "bias")}
+
+
 def pretrained_input(source: str) -> dict[str, Any]:
     """Return the `size`, `channels`, `mean` and `std` with which a model was pretrained."""
-    with _loading(source) as transformers:
-        config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
-        if timm_config := getattr(config, "pretrained_cfg", None):
-            channels, *size = timm_config["input_size"]
-            mean, std = timm_config["mean"], timm_config["std"]
-        else:
-            processor = transformers.AutoImageProcessor.from_pretrained(
-                source, trust_remote_code=False
-            ).to_dict()
-            channels, size = getattr(config, "num_channels", 3), _processed_size(processor)
-            normalizes = processor.get("do_normalize") and processor.get("image_mean") is not None
-            mean, std = (processor["image_mean"], processor["image_std"]) if normalizes else (0, 1)
+    config = load_config(source)
+    if timm_config := getattr(config, "pretrained_cfg", None):
+        channels, *size = timm_config["input_size"]
+        mean, std = timm_config["mean"], timm_config["std"]
+    else:
+        processor = load_image_processor(source).to_dict()
+        channels, size = getattr(config, "num_channels", 3), _processed_size(processor)
+        normalizes = processor.get("do_normalize") and processor.get("image_mean") is not None
+        mean, std = (processor["image_mean"], processor["image_std"]) if normalizes else (0, 1)
     return {"size": size, "channels": channels, "mean": _floats(mean), "std": _floats(std)}
 
 
@@ -158,20 +162,3 @@ def _processed_size(processor: Mapping[str, Any]) -> list[int]:
 
 def _floats(values: float | Sequence[float]) -> list[float]:
     return [float(each) for each in (values if isinstance(values, Sequence) else [values])]
-
-
-@contextmanager
-def _loading(source: str) -> Iterator[Any]:
-    """Yield transformers, without its progress bars and its report that the head is new."""
-    require_package("transformers", f"the model {source}")
-    import transformers
-
-    logging = transformers.utils.logging
-    verbosity = logging.get_verbosity()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    try:
-        with pretrained_errors(source):
-            yield transformers
-    finally:
-        logging.set_verbosity(verbosity)

@@ -1,4 +1,4 @@
-"""Finds the base model of a language-model job, and pins it to one version."""
+"""Finds a pretrained model, and pins the base model of a job to one version."""
 
 from __future__ import annotations
 
@@ -9,15 +9,30 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download_file
 from coterie.data.pretrained.received_models import read_origin, received_model
 from coterie.errors import JobError
 
 DIGEST_PREFIX = "sha256:"
 PINNED = re.compile(r"[0-9a-f]{40}|sha256:[0-9a-f]{64}")
-CONFIG_FILE = "config.json"
+
+
+def find_folder(
+    name: str,
+    root: str | Path,
+    revision: str | None = None,
+    with_weights: bool = False,
+    may_run_code: bool = False,
+) -> Path | None:
+    """Return a model's own folder, or else the copy that the run sends. None stands for the Hub."""
+    if os.path.isdir(folder := _own_path(name, root)):  # Another user's home may be unreadable.
+        return folder
+    return received_model(name, revision, with_weights, may_run_code)
+
+
+def _own_path(name: str, root: str | Path) -> Path:
+    return Path(root, os.path.expanduser(name))
 
 
 def locate(
@@ -27,18 +42,19 @@ def locate(
 
     An agent that receives the model from its run waits for the weights only with `with_weights`.
     """
-    folder = Path(root, Path(spec.model).expanduser())
+    folder = _own_path(spec.model, root)
     is_digest = (spec.revision or "").startswith(DIGEST_PREFIX)
-    if not os.path.isdir(folder):  # Another user's home folder may not even be readable.
-        if sent := received_model(spec.model, spec.revision, with_weights, spec.trust_remote_code):
-            return str(sent), None
+    found = find_folder(spec.model, root, spec.revision, with_weights, spec.trust_remote_code)
+    if found != folder:
+        if found is not None:
+            return str(found), None
         if is_digest:
             raise JobError(
                 f"The run's base model is the folder {folder}, which does not exist on this "
                 "machine. Copy the model there, or correct `task.model` in the job file."
             )
         return spec.model, spec.revision
-    if (folder / "adapter_config.json").is_file():
+    if (folder / ADAPTER_FILE).is_file():
         raise JobError(
             f"{folder} holds an adapter, but fine-tuning starts from a whole model. Create one "
             f"with: coterie export {spec.model} --to huggingface --merge"
@@ -102,8 +118,4 @@ def _digest(folder: Path) -> str:
 
 def _hub_commit(name: str, revision: str | None) -> str:
     """Return the commit of a revision. Without a network, it is the one in the local cache."""
-    require_package("transformers", name)
-    from huggingface_hub import hf_hub_download
-
-    with pretrained_errors(name):
-        return Path(hf_hub_download(name, CONFIG_FILE, revision=revision)).parent.name
+    return download_file(name, revision, CONFIG_FILE).parent.name

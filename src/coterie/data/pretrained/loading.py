@@ -1,9 +1,9 @@
-"""Loads configurations and tokenizers from the Hugging Face Hub or a folder, with clear errors."""
+"""Loads configurations, tokenizers and image processors from the Hugging Face Hub or a folder."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +15,10 @@ from coterie.errors import JobError
 
 
 def load_config(
-    source: str | Path, revision: str | None = None, trust_remote_code: bool = False
+    source: str | Path, revision: str | None = None, trust_remote_code: bool = False, **changes: Any
 ) -> Any:
-    """Load the configuration of a model."""
-    return _load("AutoConfig", source, revision, trust_remote_code)
+    """Load the configuration of a model, and override the settings in `changes`."""
+    return _load("AutoConfig", source, revision, trust_remote_code, **changes)
 
 
 def load_tokenizer(
@@ -34,13 +34,33 @@ def load_tokenizer(
     return tokenizer
 
 
-def _load(loader: str, source: str | Path, revision: str | None, trust_remote_code: bool) -> Any:
+def load_image_processor(source: str | Path) -> Any:
+    """Load the image processor of a model."""
+    require_package("PIL", "an image processor")
+    return _load("AutoImageProcessor", source, None, trust_remote_code=False)
+
+
+def load_generation_config(model: Any, source: str | Path, revision: str | None) -> None:
+    """Give a model that was built from its configuration the stored generation settings."""
+    import transformers
+
+    # Without this file, the model's configuration has the settings.
+    with pretrained_errors(source), suppress(OSError):
+        model.generation_config = transformers.GenerationConfig.from_pretrained(
+            str(source), revision=revision or "main"
+        )
+
+
+def _load(
+    loader: str, source: str | Path, revision: str | None, trust_remote_code: bool, **changes: Any
+) -> Any:
     require_package("transformers", f"the model {source}")
     import transformers
 
+    # Without `trust_remote_code`, transformers would read consent from a chat's standard input.
     with pretrained_errors(source):
         return getattr(transformers, loader).from_pretrained(
-            str(source), revision=revision, trust_remote_code=trust_remote_code
+            str(source), revision=revision, trust_remote_code=trust_remote_code, **changes
         )
 
 

@@ -1,13 +1,16 @@
-"""Selects the files of a pretrained model that may be sent. They hold neither code nor pickles."""
+"""Selects the files of a model that are downloaded or sent. They hold neither code nor pickles."""
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from coterie.config.installed import require_package
+from coterie.data.pretrained.errors import pretrained_errors
 from coterie.errors import JobError, quoted
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
@@ -15,6 +18,7 @@ HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 
 CONFIG_FILE, ADAPTER_FILE = "config.json", "adapter_config.json"
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
+ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"
 TEMPLATES = "additional_chat_templates"
 TEXT_SUFFIXES = ("json", "txt", "jinja", "model", "tiktoken", "spm", "codes")
 SENDABLE_FILES = re.compile(
@@ -26,7 +30,13 @@ HUGGINGFACE_FILES = re.compile(
     r"|(tokenizer|special_tokens_map|added_tokens|(\w+_)?vocab(-\w+)?|merges|chat_template"
     r"|normalizer|tekken)\.(json|txt)"
 )
-HUB_WEIGHTS = ("model.safetensors", "model*-of-*.safetensors")
+# Repositories often hold their weights in several formats, of which only one is needed.
+HUB_WEIGHTS = (
+    *(SINGLE_FILE, "model*-of-*.safetensors", "model[-_]*.safetensors"),
+    *(ADAPTER_WEIGHTS_FILE, f"[0-9]*_*/{SINGLE_FILE}"),
+)
+# Only the numbered subfolders, which hold the modules of sentence-transformers, belong to a model.
+OTHER_FORMATS = tuple(f"[!0-9]*/*.{suffix}" for suffix in ("safetensors", "json", "txt", "model"))
 
 
 def is_model_folder(folder: Path) -> bool:
@@ -51,7 +61,7 @@ def model_files(folder: Path, with_weights: bool, is_from_hub: bool = False) -> 
 def has_all_weights(folder: Path, names: Collection[str]) -> bool:
     """Return whether `from_pretrained` would read all weights from the named safetensors files."""
     weights = {name for name in names if name.endswith(".safetensors")}
-    if weights & {"model.safetensors", "adapter_model.safetensors"}:
+    if weights & {SINGLE_FILE, ADAPTER_WEIGHTS_FILE}:
         return True
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         return set(json.loads((folder / INDEX_FILE).read_bytes())["weight_map"].values()) <= weights
@@ -64,33 +74,6 @@ def names_own_code(folder: Path) -> bool:
         return any("auto_map" in json.loads(p.read_bytes()) for p in folder.glob("*config.json"))
     except (ValueError, TypeError):
         return True
-
-
-def cached_snapshot(name: str, revision: str | None) -> Path | None:
-    """Return a model's folder in the Hub cache, which may be incomplete, without the network."""
-    with suppress(ImportError, ValueError):
-        from huggingface_hub import try_to_load_from_cache
-
-        if isinstance(path := try_to_load_from_cache(name, CONFIG_FILE, revision=revision), str):
-            return Path(path).parent
-    return None
-
-
-def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Path | None:
-    """Complete a model in the Hub cache if the Hub can be reached, and return its folder."""
-    patterns = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
-    try:
-        from huggingface_hub import snapshot_download, utils
-
-        utils.disable_progress_bars()  # The output of a coordinator is shown as an error.
-        other_formats = [f"*/*.{suffix}" for suffix in ("safetensors", "json", "txt", "model")]
-        return Path(
-            snapshot_download(
-                name, revision=revision, allow_patterns=patterns, ignore_patterns=other_formats
-            )
-        )
-    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
-        return cached_snapshot(name, revision)
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -121,3 +104,57 @@ def is_hub_name(name: str) -> bool:
     """
     is_file = name.endswith((".safetensors", ".pt", ".pth", ".yaml"))
     return bool(HUB_NAME.fullmatch(name)) and not is_file and not Path(name).parent.exists()
+
+
+def cached_file(name: str, revision: str | None, file: str) -> Path | None:
+    """Return a model's file in the Hub cache, or None, without using the network."""
+    with suppress(ImportError, ValueError):
+        from huggingface_hub import try_to_load_from_cache
+
+        if isinstance(path := try_to_load_from_cache(name, file, revision=revision), str):
+            return Path(path)
+    return None
+
+
+def cached_snapshot(name: str, revision: str | None) -> Path | None:
+    """Return a model's folder in the Hub cache, which may be incomplete, without the network."""
+    config = cached_file(name, revision, CONFIG_FILE)
+    return config and config.parent
+
+
+def download_file(name: str, revision: str | None, file: str) -> Path:
+    """Return a model's file in the Hub cache, downloading it if necessary."""
+    require_package("transformers", f"the model {name}")
+    from huggingface_hub import hf_hub_download
+
+    with pretrained_errors(name):
+        return Path(hf_hub_download(name, file, revision=revision))
+
+
+@functools.cache
+def download(name: str, revision: str | None = None) -> Path:
+    """Return a model's folder in the Hub cache. Each process downloads it at most once."""
+    require_package("transformers", f"the Hugging Face model {name}")
+    with pretrained_errors(name):
+        return _download(name, revision, with_weights=True)
+
+
+def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Path | None:
+    """Complete a model in the Hub cache if the Hub can be reached, and return its folder."""
+    try:
+        from huggingface_hub import utils
+
+        utils.disable_progress_bars()  # The output of a coordinator is shown as an error.
+        return _download(name, revision, with_weights)
+    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+        return cached_snapshot(name, revision)
+
+
+def _download(name: str, revision: str | None, with_weights: bool) -> Path:
+    from huggingface_hub import snapshot_download
+
+    wanted = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
+    folder = snapshot_download(
+        name, revision=revision, allow_patterns=wanted, ignore_patterns=list(OTHER_FORMATS)
+    )
+    return Path(folder)

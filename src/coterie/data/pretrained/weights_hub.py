@@ -8,8 +8,13 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
 
-from coterie.data.pretrained.errors import pretrained_errors
-from coterie.data.pretrained.model_files import INDEX_FILE, SINGLE_FILE, indexed_files
+from coterie.data.pretrained.model_files import (
+    INDEX_FILE,
+    SINGLE_FILE,
+    cached_file,
+    download_file,
+    indexed_files,
+)
 from coterie.errors import JobError, quoted
 from coterie.machine.byte_ranges import LocalFile
 
@@ -30,17 +35,11 @@ class HubFile:
 
     def cached_path(self) -> Path | None:
         """Return the path of the whole file in Hugging Face's cache, or None."""
-        from huggingface_hub import try_to_load_from_cache
-
-        path = try_to_load_from_cache(self.model, self.name, revision=self.commit)
-        return Path(path) if isinstance(path, str) else None
+        return cached_file(self.model, self.commit, self.name)
 
     def download(self) -> Path:
         """Download the whole file into Hugging Face's cache."""
-        from huggingface_hub import hf_hub_download
-
-        with pretrained_errors(self.model):
-            return Path(hf_hub_download(self.model, self.name, revision=self.commit))
+        return download_file(self.model, self.commit, self.name)
 
     def is_reachable(self) -> bool:
         """Return whether the Hub soon sends this file. A firewall may silently drop requests."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import shutil
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,8 +12,10 @@ from typing import Any
 
 import torch
 
+from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.data.pretrained.loading import without_progress_bars
-from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE
+from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, cached_file
+from coterie.data.pretrained.whole_model import read_model
 from coterie.errors import JobError, quoted
 from coterie.llm.chat_template import end_token_ids
 from coterie.llm.export.merge import (
@@ -84,25 +85,25 @@ def _reopen(module: Any, folder: str) -> Any:
     """Load the exported folder as a user would. An adapter's base model is loaded by name."""
     base: Any = base_model(module)
     if not is_adapted(module):
-        return type(base).from_pretrained(folder, dtype=base.dtype)
+        return read_model(type(base), folder, dtype=base.dtype)[0]
     name = base.config.name_or_path
     if not name:
         raise JobError(
             "The adapter's base model was not loaded with from_pretrained, so it has no name. "
             "Export both with --to safetensors."
         )
-    fresh = type(base).from_pretrained(
-        name, revision=_base_revision(module), config=copy.deepcopy(base.config), dtype=base.dtype
-    )
-    return type(module).from_pretrained(fresh, folder)
+    # The user's code has already loaded this base model, in whichever format it has.
+    options = {"config": copy.deepcopy(base.config), "dtype": base.dtype, "use_safetensors": None}
+    fresh, _ = read_model(type(base), name, revision=_base_revision(module), **options)
+    return apply_adapter(fresh, Path(folder))
 
 
 def check_reopened(module: Any, folder: str) -> None:
+    """Raise JobError unless loading the folder restores every weight of the module."""
     try:
-        # PEFT calls functions of transformers that are deprecated, which users cannot change.
-        with fork_random_state(), warnings.catch_warnings(action="ignore", category=FutureWarning):
+        with fork_random_state():
             found = _reopen(module, folder).state_dict()
-    except (OSError, ValueError, RuntimeError) as error:
+    except (JobError, OSError, RuntimeError) as error:
         raise JobError(
             f"from_pretrained cannot open the exported folder ({quoted(error):.300}). Export the "
             "weights with --to safetensors."
@@ -121,12 +122,7 @@ def copy_tokenizer_files(name: str, revision: str | None, folder: Path) -> None:
 
     The converter of llama.cpp uses transformers 4, which cannot read those that version 5 writes.
     """
-    from huggingface_hub import try_to_load_from_cache
-
     for file in TOKENIZER_FILES:
-        if Path(name).is_dir():
-            original: object = str(Path(name, file))
-        else:
-            original = try_to_load_from_cache(name, file, revision=revision)
-        if isinstance(original, str) and Path(original).is_file():
+        original = Path(name, file) if Path(name).is_dir() else cached_file(name, revision, file)
+        if original is not None and original.is_file():
             shutil.copyfile(original, folder / file)

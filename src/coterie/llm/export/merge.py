@@ -15,6 +15,7 @@ MERGE_TOLERANCE = 1e-3  # of the largest output
 
 
 def is_adapted(module: Any) -> bool:
+    """Return whether a module is a PEFT model."""
     return base_model(module) is not module
 
 

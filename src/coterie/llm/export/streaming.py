@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.model_files import SINGLE_FILE
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import (
@@ -28,7 +28,7 @@ from coterie.llm.export.folder import (
     stop_at_end_of_turn,
 )
 from coterie.llm.frozen import rounded
-from coterie.llm.stored_layout import StoredGroup, stored_groups
+from coterie.llm.stored_layout import StoredGroup, check_stored, stored_groups
 
 
 def lora_layers_of(model: Any) -> dict[Tensor, list[Any]]:
@@ -67,6 +67,7 @@ class ModelWriter:
         self._unwritten = {*self._trained, *lora_layers}
 
     def write(self, folder: Path) -> None:
+        check_stored(self._base, self._pretrained.index)
         groups = stored_groups(self._base, self._pretrained.index)
         index = {name: self._exported_info(name) for group in groups for name in group.sources}
         header, names = file_header(index, {"format": "pt"})
@@ -140,12 +141,7 @@ def _unsupported_layout(name: str) -> JobError:
 
 def save_configs(base: Any, source: ModelSource, tokenizer: Any, folder: Path) -> None:
     """Write the configuration, the generation settings and any code that comes with the model."""
-    import transformers
-
-    with suppress(OSError):  # Not every model has such a file.
-        base.generation_config = transformers.GenerationConfig.from_pretrained(
-            source.name, revision=source.commit
-        )
+    load_generation_config(base, source.name, source.commit)
     stop_at_end_of_turn(base.generation_config, tokenizer)
     with TemporaryDirectory(dir=folder) as scratch:
         base.save_pretrained(scratch, state_dict={})

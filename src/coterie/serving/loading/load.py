@@ -29,6 +29,8 @@ from coterie.config.task_specs import (
 )
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
+from coterie.data.pretrained.adapter_folder import load_adapter_folder
+from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.torch_internals import COMPILED_PREFIX
@@ -36,11 +38,10 @@ from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
-from coterie.serving.loading.adapter_folder import load_adapter_folder
 from coterie.serving.loading.language_run import build_language_model
 from coterie.serving.loading.source import Source
-from coterie.serving.models.huggingface import load_folder
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
+from coterie.serving.models.sentence_embeddings import has_pooling
 from coterie.tasks.building.kinds import model_source, reinforcement_task
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import build_model
@@ -221,8 +222,7 @@ def load_trained(
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
-        loader = load_adapter_folder if source.is_adapter else load_folder
-        module = _move(loader(source.path), device)
+        module = _move(_load_pretrained(source), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
@@ -244,6 +244,13 @@ def load_trained(
         module = build_from_job(source.spec, source.root, weights, signature)
     module = _move(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _load_pretrained(source: Source) -> Any:
+    if source.is_adapter:
+        return load_adapter_folder(source.path)
+    # Some embedding models still name the architecture with which they were pretrained.
+    return load_model(source.path, needs_head=not has_pooling(source.path))
 
 
 def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:

@@ -9,8 +9,7 @@ from pathlib import Path
 from coterie.config.job import Job, load_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
-from coterie.data.pretrained.hub import download
-from coterie.data.pretrained.model_files import is_hub_name
+from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
 from coterie.errors import JobError
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
@@ -19,8 +18,6 @@ from coterie.runs.signature import Signature, read_signature
 from coterie.serving.serving_log import is_serving_log
 
 WEIGHTS_SUFFIX = ".safetensors"
-HUGGINGFACE_FILE = "config.json"
-ADAPTER_FILE = "adapter_config.json"
 
 
 @dataclass(frozen=True)
@@ -60,7 +57,7 @@ class Source:
         except JobError as error:
             raise JobError(f"{name!r} is neither a run folder nor a run's name. {error}") from error
         if not found.is_huggingface:
-            raise JobError(f"{name} has no {HUGGINGFACE_FILE}. Name a model for transformers.")
+            raise JobError(f"{name} has no {CONFIG_FILE}. Name a model for transformers.")
         return found
 
     @classmethod
@@ -95,12 +92,12 @@ class Source:
     @property
     def is_huggingface(self) -> bool:
         """Whether it is a folder that `save_pretrained` wrote."""
-        return any((self.path / name).is_file() for name in (HUGGINGFACE_FILE, ADAPTER_FILE))
+        return any((self.path / name).is_file() for name in (CONFIG_FILE, ADAPTER_FILE))
 
     @property
     def is_adapter(self) -> bool:
         """Whether it is a folder with a PEFT adapter but without its base model."""
-        return self.is_huggingface and not (self.path / HUGGINGFACE_FILE).is_file()
+        return self.is_huggingface and not (self.path / CONFIG_FILE).is_file()
 
     @property
     def spec(self) -> AnySpec | None:

@@ -1,8 +1,7 @@
-"""Loads Hugging Face models, tokenizers and image processors, and generates text."""
+"""Describes the inputs and outputs of Hugging Face models, and generates text."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,9 +12,10 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from coterie.config.installed import require_package
 from coterie.data.arrays import TensorSpec
-from coterie.errors import JobError, quoted
+from coterie.data.pretrained import loading
+from coterie.data.pretrained.base_model import find_folder
+from coterie.errors import JobError
 from coterie.machine.torch_modules import accepts, base_model, device_of
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.inputs.preprocessing import as_text
@@ -29,52 +29,21 @@ NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
 MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
 
 
-def load_folder(folder: Path, **options: Any) -> nn.Module:
-    """Load a folder's model in evaluation mode, without unpickling any weights."""
-    require_package("transformers", str(folder))
-    import transformers
-
-    transformers.utils.logging.disable_progress_bar()  # Local folders load quickly.
-    config = _load(transformers.AutoConfig.from_pretrained, folder, trust_remote_code=False)
-    architecture = next(iter(config.architectures or ()), "")
-    model_class = getattr(transformers, architecture, transformers.AutoModel)
-    module: nn.Module = _load(model_class.from_pretrained, folder, use_safetensors=True, **options)
-    return module.eval()
-
-
 def load_tokenizer(name: str, root: str | Path) -> Any:
-    """Load a tokenizer from a folder, which may be relative to `root`, or by Hub ID."""
-    require_package("transformers", "a tokenizer")
-    import transformers
-
-    folder = Path(root, name)
-    source = folder if folder.is_dir() else name
-    # By default, transformers asks for consent on standard input, where a chat's messages arrive.
-    tokenizer = _load(transformers.AutoTokenizer.from_pretrained, source, trust_remote_code=False)
-    # Without its files, transformers builds a tokenizer for which every word is unknown.
-    if set(tokenizer.get_vocab()) <= {*tokenizer.all_special_tokens, "▁"}:
-        raise JobError(
-            f"{name} has no tokenizer files. Save the tokenizer there with save_pretrained, or "
-            "name it with --use tokenizer=NAME."
-        )
-    return tokenizer
+    """Load a tokenizer that `use` can replace. Its folder may be relative to `root`."""
+    try:
+        return loading.load_tokenizer(find_folder(name, root) or name)
+    except JobError as error:
+        raise JobError(f"{error} To use another tokenizer, pass --use tokenizer=NAME.") from error
 
 
 def load_image_processor(name: str, root: str | Path) -> Any:
-    """Load an image processor from a folder, which may be below `root`, or by Hub ID."""
-    require_package("transformers", "an image processor")
-    require_package("PIL", "an image processor")
-    import transformers
-
-    folder = Path(root, name)
+    """Load an image processor that `use` can replace. Its folder may be relative to `root`."""
     try:
-        return transformers.AutoImageProcessor.from_pretrained(
-            str(folder) if folder.is_dir() else name, trust_remote_code=False
-        )
-    except (OSError, ValueError, ImportError) as error:
+        return loading.load_image_processor(find_folder(name, root) or name)
+    except JobError as error:
         raise JobError(
-            f"The image processor of {name} cannot be loaded: {quoted(error):.300}. Save it there "
-            "with save_pretrained, or name a transform with --use transform=my_task:prepare."
+            f"{error} To prepare the images yourself, pass --use transform=my_task:prepare."
         ) from error
 
 
@@ -231,18 +200,3 @@ class TextGenerator:
                 "Shorten it."
             )
         return int(min(wanted, limit - num_given))
-
-
-def _load(load: Callable[..., Any], source: str | Path, **options: Any) -> Any:
-    try:
-        return load(str(source), **options)
-    except (OSError, ValueError, ImportError) as error:
-        if "trust_remote_code" in str(error):
-            raise JobError(
-                f"{source} needs to run its own Python code, which is allowed only for a run of "
-                "`coterie finetune --trust-remote-code`. Use such a run, or another model."
-            ) from error
-        raise JobError(
-            f"Cannot load {source} ({quoted(error)}). Save the model and its tokenizer there with "
-            "save_pretrained, with the weights in safetensors format."
-        ) from error

@@ -113,6 +113,14 @@ def with_pooling(module: Any, folder: Path) -> nn.Module:
         ) from error
 
 
+def has_pooling(folder: Path) -> bool:
+    """Return whether a folder declares that its token embeddings are pooled."""
+    try:
+        return any(kind == "Pooling" for kind, _ in _list_modules(folder))
+    except (OSError, ValueError, LookupError, TypeError):  # `with_pooling` reports these.
+        return False
+
+
 def sentence_files(folder: Path) -> list[Path]:
     """List the files and subfolders that sentence-transformers adds to a model's folder."""
     parts = [path for _, path in _list_modules(folder) if path.parent == folder]

@@ -11,8 +11,9 @@ from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.files.models import ModelOffer
+from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
-from coterie.serving.loading.source import ADAPTER_FILE, Source
+from coterie.serving.loading.source import Source
 from coterie.stages.open_pool import PoolSettings
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.fetch.messages import ModelRequest

@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from coterie.config.support import unsupported
+from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
@@ -118,13 +119,8 @@ def _run_to_end(task: asyncio.Task[None]) -> None:
 
 def _outline(base: ModelSource) -> Any:
     """Return the model on the meta device, with its generation config."""
-    import transformers
-
     module = empty_model(base)
-    with suppress(OSError):  # Without this file, the model's configuration has the settings.
-        module.generation_config = transformers.GenerationConfig.from_pretrained(
-            base.name, revision=base.commit or "main"
-        )
+    load_generation_config(module, base.name, base.commit)
     return module
 
 

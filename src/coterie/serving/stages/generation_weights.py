@@ -14,6 +14,8 @@ from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.size import model_size
+from coterie.llm.skeleton import empty_model
+from coterie.llm.stored_layout import check_stored
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header
@@ -71,6 +73,9 @@ class GenerationWeights:
     stored: TensorFiles
     lora: LoraSpec | None = None
     adapter: Header | None = None
+
+    def __post_init__(self) -> None:
+        check_stored(empty_model(self.model), self.stored.index)
 
     @classmethod
     def open(cls, source: Source, base: ModelSource, step: str) -> GenerationWeights:

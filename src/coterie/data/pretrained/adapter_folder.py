@@ -12,30 +12,38 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 
 from coterie.config.installed import require_package
-from coterie.data.pretrained.hub import download
+from coterie.data.pretrained.errors import adapter_mismatch
+from coterie.data.pretrained.model_files import (
+    ADAPTER_FILE,
+    ADAPTER_WEIGHTS_FILE,
+    CONFIG_FILE,
+    download,
+)
 from coterie.data.pretrained.received_models import received_model
+from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError, quoted
-from coterie.serving.loading.source import ADAPTER_FILE, HUGGINGFACE_FILE
-from coterie.serving.models.huggingface import load_folder
 
-WEIGHTS_FILE = "adapter_model.safetensors"
 TASK_TYPES = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM")  # Other tasks replace the base model's head.
 
 
 def load_adapter_folder(folder: Path) -> nn.Module:
     """Load an adapter on top of its base model, in evaluation mode and without unpickling."""
     require_package("peft", f"the adapter {folder}")
-    import peft
-
     if (task := _read_config(folder).get("task_type")) not in TASK_TYPES:
         raise JobError(
             f"{folder} holds an adapter for the task {task}, but only those of language models "
             "can be opened. Use the run that trained it, or merge it into its base model."
         )
-    stored = _stored_names(folder)
     # Whole layers that were trained would be rounded to the precision of the base model.
-    options = {} if all("lora_" in name for name in stored) else {"dtype": torch.float32}
-    base = load_folder(base_folder(folder), **options)
+    dtype = "auto" if all("lora_" in name for name in _stored_names(folder)) else torch.float32
+    return apply_adapter(load_model(base_folder(folder), dtype=dtype), folder)
+
+
+def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
+    """Add a stored adapter to a model, or raise JobError if a weight is missing or left over."""
+    import peft
+
+    stored = _stored_names(folder)
     try:
         # PEFT calls functions of transformers that are deprecated, which users cannot change.
         with warnings.catch_warnings(action="ignore", category=FutureWarning):
@@ -43,11 +51,12 @@ def load_adapter_folder(folder: Path) -> nn.Module:
                 base, str(folder), torch_device="cpu"
             )
     except (ValueError, RuntimeError, TypeError, KeyError) as error:
-        raise _mismatch(folder, f"{quoted(error):.300}") from error
+        raise adapter_mismatch(folder, f"{quoted(error):.300}") from error
     # PEFT only warns about weights that it could not place, and then acts as the base model.
     expected = set(peft.get_peft_model_state_dict(module, save_embedding_layers=False))
-    if differing := (expected - stored) | {name for name in stored - expected if "lora_" in name}:
-        raise _mismatch(folder, f"only one of them has {min(differing)}")
+    # An adapter may also replace weights of the base model, such as resized embeddings.
+    if differing := (expected - stored) | (stored - expected - module.state_dict().keys()):
+        raise adapter_mismatch(folder, f"only one of them has {min(differing)}")
     return module.eval()
 
 
@@ -61,7 +70,7 @@ def base_folder(folder: Path) -> Path:
             f"its {ADAPTER_FILE}."
         )
     for candidate in (Path(name), folder.resolve().parent / name):
-        if (candidate / HUGGINGFACE_FILE).is_file():
+        if (candidate / CONFIG_FILE).is_file():
             return candidate
     try:
         revision = config.get("revision")
@@ -85,17 +94,10 @@ def _read_config(folder: Path) -> dict[str, Any]:
 
 def _stored_names(folder: Path) -> set[str]:
     try:
-        with safe_open(folder / WEIGHTS_FILE, framework="pt") as file:
+        with safe_open(folder / ADAPTER_WEIGHTS_FILE, framework="pt") as file:
             return set(file.keys())
     except (SafetensorError, OSError) as error:
         raise JobError(
-            f"The adapter {folder} has no valid {WEIGHTS_FILE}, and pickled weights are not "
+            f"The adapter {folder} has no valid {ADAPTER_WEIGHTS_FILE}, and pickled weights are not "
             "loaded. Save it again with save_pretrained."
         ) from error
-
-
-def _mismatch(folder: Path, reason: str) -> JobError:
-    return JobError(
-        f"The adapter {folder} does not fit its base model ({reason}). Check "
-        f"base_model_name_or_path in its {ADAPTER_FILE}."
-    )

@@ -1,0 +1,137 @@
+"""Loads a whole pretrained model, and refuses it if a weight would be random."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from safetensors.torch import load_file
+
+from coterie.config.installed import require_package
+from coterie.data.pretrained.errors import (
+    adapter_mismatch,
+    check_weights,
+    contradiction,
+    pretrained_errors,
+)
+from coterie.data.pretrained.loading import load_config, without_progress_bars
+from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
+from coterie.machine.torch_device import fork_random_state
+
+# Published files often omit counters and indices, which a model computes itself.
+COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")
+# These replace masked inputs during training, and have no effect on predictions.
+MASK_EMBEDDINGS = (".masked_spec_embed", ".mask_token")
+
+_logger = logging.getLogger("transformers.modeling_utils")
+
+
+def load_model(
+    source: str | Path,
+    auto_class: str | None = None,
+    *,
+    new_weights: Callable[[Any], Collection[str]] | None = None,
+    needs_head: bool = True,
+    **options: Any,
+) -> Any:
+    """Load a model on the CPU, in evaluation mode and without unpickling.
+
+    Args:
+        source: A folder or a Hub ID.
+        auto_class: The name of a class of transformers. The default is the saved architecture.
+        new_weights: Given the model, it names the weights that will be trained from scratch.
+        needs_head: If false, a model whose head is missing is returned without it.
+        **options: Arguments of `from_pretrained`, such as `revision` and `dtype`.
+
+    Raises:
+        JobError: If the model cannot be loaded, or a weight is missing or has the wrong shape.
+    """
+    model, report = read_model(_model_class(source, auto_class), source, **options)
+    if Path(source, ADAPTER_FILE).is_file():
+        report = _check_embedded_adapter(model, Path(source), report)
+    new = set(new_weights(model) if new_weights else ())
+    missing = _without_optional(model, set(report["missing_keys"]) - new)
+    if not needs_head and missing and missing <= head_weights(model):
+        model, missing = model.base_model, set()
+    check_weights(source, missing, [m for m in report["mismatched_keys"] if m[0] not in new])
+    if not new and (unused := [n for n in report["unexpected_keys"] if ".pooler." not in f".{n}"]):
+        text = "%s does not use %d of the tensors in %s, such as %s."
+        _logger.warning(text, type(model).__name__, len(unused), source, min(unused))
+    return model.eval()
+
+
+def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[Any, dict[str, Any]]:
+    """Return a model and the loading report of transformers. The caller must check the weights."""
+    options = {"use_safetensors": True, "trust_remote_code": False, **options}
+    name = None if "state_dict" in options else str(source)
+    with pretrained_errors(source), without_progress_bars(), _without_report(), fork_random_state():
+        try:
+            model, report = model_class.from_pretrained(
+                name, output_loading_info=True, ignore_mismatched_sizes=True, **options
+            )
+        except RuntimeError as error:
+            if "conversion of the weights" not in str(error):
+                raise
+            raise contradiction(source, "the parts of a fused weight do not fit") from error
+    return model, report
+
+
+def head_weights(model: Any) -> set[str]:
+    """Return the names of the weights that a model adds to its backbone."""
+    if model.base_model is model:
+        return set()
+    return {n for n in model.state_dict() if not n.startswith(f"{model.base_model_prefix}.")}
+
+
+def _model_class(source: str | Path, name: str | None) -> Any:
+    require_package("transformers", f"the model {source}")
+    import transformers
+
+    name = name or next(iter(load_config(source).architectures or ()), "")
+    return getattr(transformers, name, transformers.AutoModel)
+
+
+def _without_optional(model: Any, missing: set[str]) -> set[str]:
+    """Remove or zero the missing weights that predictions do not need, and return the others."""
+    pooler = {name for name in model.state_dict() if name.startswith("pooler.")}
+    if (
+        pooler
+        and pooler <= missing
+        and "add_pooling_layer" in inspect.signature(type(model)).parameters
+    ):
+        model.pooler, missing = None, missing - pooler
+    for name, parameter in model.named_parameters():
+        if name in missing and f".{name}".endswith(MASK_EMBEDDINGS):
+            parameter.detach().zero_()
+    return {name for name in missing if not f".{name}".endswith(COMPUTED + MASK_EMBEDDINGS)}
+
+
+def _check_embedded_adapter(model: Any, folder: Path, report: dict[str, Any]) -> dict[str, Any]:
+    """Check an adapter that lies next to its base model, and return the base model's report.
+
+    For such a folder, transformers reports only on the adapter, and ignores it without PEFT.
+    """
+    require_package("peft", f"the adapter in {folder}")
+    mismatched = (name for name, *_ in report["mismatched_keys"])
+    if differing := [*report["missing_keys"], *report["unexpected_keys"], *mismatched]:
+        raise adapter_mismatch(folder, f"they differ in {min(differing)}")
+    state = {name: each for path in weight_files(folder) for name, each in load_file(path).items()}
+    return read_model(type(model), folder, config=model.config, state_dict=state)[1]
+
+
+@contextmanager
+def _without_report() -> Iterator[None]:
+    """Hide the table in which transformers says that missing weights are now random."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return "LOAD REPORT" not in str(record.msg)
+
+    _logger.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        _logger.removeFilter(is_shown)
