@@ -292,3 +292,15 @@ def test_former_modules_are_not_imported(path: Path) -> None:
     former = {f"coterie.{name}" for name in FORMER_MODULES}
     modules = {node.module for node in nodes(tree(path)) if isinstance(node, ast.ImportFrom)}
     assert modules & former == set()
+
+
+def test_only_the_loader_opens_pretrained_models() -> None:
+    loaders = {"from_pretrained", "load_adapter", "snapshot_download", "hf_hub_download"}
+
+    def is_loader(node: ast.AST) -> bool:
+        if isinstance(node, ast.Attribute):
+            return node.attr in loaders and isinstance(node.ctx, ast.Load)
+        return isinstance(node, ast.alias) and node.name in loaders
+
+    users = [where(path) for path in MODULES if any(map(is_loader, nodes(tree(path))))]
+    assert [name for name in users if not name.startswith("coterie/data/pretrained/")] == []

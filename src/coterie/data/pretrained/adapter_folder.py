@@ -55,7 +55,9 @@ def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     # PEFT only warns about weights that it could not place, and then acts as the base model.
     expected = set(peft.get_peft_model_state_dict(module, save_embedding_layers=False))
     # An adapter may also replace weights of the base model, such as resized embeddings.
-    if differing := (expected - stored) | (stored - expected - module.state_dict().keys()):
+    if unused := stored - expected - module.state_dict().keys():
+        unused -= set(peft.get_peft_model_state_dict(module, save_embedding_layers=True))
+    if differing := (expected - stored) | unused:
         raise adapter_mismatch(folder, f"only one of them has {min(differing)}")
     return module.eval()
 
@@ -98,6 +100,6 @@ def _stored_names(folder: Path) -> set[str]:
             return set(file.keys())
     except (SafetensorError, OSError) as error:
         raise JobError(
-            f"The adapter {folder} has no valid {ADAPTER_WEIGHTS_FILE}, and pickled weights are not "
-            "loaded. Save it again with save_pretrained."
+            f"The adapter {folder} has no valid {ADAPTER_WEIGHTS_FILE}, and pickled weights are "
+            "not loaded. Save it again with save_pretrained."
         ) from error

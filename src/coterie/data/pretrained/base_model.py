@@ -97,7 +97,7 @@ def pinned(
         return spec.model_copy(update={"revision": before.revision})
     if is_pinned:
         return spec
-    name, revision = locate(spec, root)
+    name, revision = locate(spec, root, with_weights=True)
     exact = _digest(Path(name)) if Path(root, name).is_dir() else _hub_commit(name, revision)
     return spec.model_copy(update={"revision": exact})
 

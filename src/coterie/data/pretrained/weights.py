@@ -46,7 +46,7 @@ class ModelSource:
     def of(cls, spec: LanguageModelSpec, root: str | Path) -> ModelSource:
         """Describe the base model of a job. Only its configuration is downloaded."""
         check_unchanged(spec, root)
-        name, _ = locate(spec, root)
+        name, _ = locate(spec, root, with_weights=True)
         is_folder = Path(root, name).is_dir()
         revision = spec.revision if is_folder else pinned(spec, root).revision
         config = load_config(name, None if is_folder else revision, spec.trust_remote_code)
