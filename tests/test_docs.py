@@ -223,6 +223,13 @@ def test_weights_and_events_are_read_as_the_guide_says(monkeypatch):
 # -- Tutorials -------------------------------------------------------------------------------------
 
 
+def test_every_tutorial_is_followed_to_its_end():
+    """The tests below run only first steps, but need neither libraries nor network namespaces."""
+    tests = (ROOT / "tests" / "libraries" / "test_tutorials.py").read_text()
+    followed = re.findall(r"^def test_(\w+)\(reader\b", tests, flags=re.MULTILINE)
+    assert set(followed) == {page.stem.replace("-", "_") for page in DOCS.glob("tutorials/*.md")}
+
+
 def save_files(page):
     for _, text in BLOCK.findall(page.read_text()):
         if name := re.match(r"# (\w+\.\w+)\n", text):

@@ -72,6 +72,7 @@ class Host:
     pid: int  # of the process that holds the namespaces
     env: dict[str, str] = field(default_factory=dict)  # additional variables for its commands
     commands: list[Command] = field(default_factory=list)
+    subfolder: str = ""  # changes the working folder, as `cd` does
 
     @property
     def home(self) -> Path:
@@ -80,7 +81,7 @@ class Host:
     @property
     def folder(self) -> Path:
         """The working folder of the host's commands."""
-        return self.disk / "work"
+        return self.disk / "work" / self.subfolder
 
     def start(self, *arguments: object) -> Command:
         """Start `coterie` with these arguments."""

@@ -1,0 +1,186 @@
+"""Run every command of every tutorial. Each test has the name of its page.
+
+The hosts have a network of their own, so fixed ports and discovery work as the pages say. Tiny
+models in the first host's Hugging Face cache stand in for those of the Hub.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.launch.test_image_job import write_images
+from tests.libraries.tiny_models import SIZES, transformers
+from tests.support.private_network import private_network
+from tests.support.tutorial_reader import CODE, Reader, finish
+from tests.test_docs import DOCS, blocks
+
+tokenizers = pytest.importorskip("tokenizers")
+pytestmark = pytest.mark.processes
+
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}: {{ m.content }}<end>{% endfor %}"
+    "{% if add_generation_prompt %}assistant: {% endif %}"
+)
+
+
+@pytest.fixture
+def reader(request, tmp_path, monkeypatch):
+    name = request.node.name.removeprefix("test_").replace("_", "-")
+    with private_network(tmp_path, "first", "second") as (first, second):
+        monkeypatch.chdir(first.folder)
+        reader = Reader(DOCS / "tutorials" / f"{name}.md", first, second)
+        yield reader
+    assert not reader.remaining, "The test has not run these commands of the tutorial."
+
+
+def hub_folder(host, name):
+    """Create the folder in which a host caches a model of the Hub."""
+    cached, commit = (
+        host.home / f".cache/huggingface/hub/models--{name.replace('/', '--')}",
+        "0" * 40,
+    )
+    (cached / "refs").mkdir(parents=True)
+    (cached / "refs" / "main").write_text(commit)
+    return cached / "snapshots" / commit
+
+
+@pytest.fixture
+def language_model(reader):
+    folder = hub_folder(reader.first, "HuggingFaceTB/SmolLM2-135M-Instruct")
+    tokens = ["<end>", *map(chr, range(32, 127))]
+    characters = tokenizers.Tokenizer(
+        tokenizers.models.BPE({t: i for i, t in enumerate(tokens)}, [])
+    )
+    characters.decoder = tokenizers.decoders.Fuse()
+    transformers.PreTrainedTokenizerFast(
+        tokenizer_object=characters, eos_token="<end>", chat_template=TEMPLATE
+    ).save_pretrained(folder)
+    sizes = SIZES | {"vocab_size": len(tokens), "max_position_embeddings": 256, "eos_token_id": 0}
+    torch.manual_seed(0)
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes)).save_pretrained(folder)
+
+
+@pytest.fixture
+def image_model(reader):
+    folder = hub_folder(reader.first, "microsoft/resnet-50")
+    config = transformers.ResNetConfig(embedding_size=8, hidden_sizes=[8], depths=[1], num_labels=5)
+    transformers.ResNetForImageClassification(config).save_pretrained(folder)
+    processor = {"image_processor_type": "ConvNextImageProcessor", "size": 16}
+    (folder / "preprocessor_config.json").write_text(json.dumps(processor))
+
+
+def test_fine_tuning(reader, language_model):
+    reader.run("coterie examples")
+    reader.run("python")
+    assert blocks(reader.page, "json")[0] in Path("chats.jsonl").read_text()
+    assert re.search(r"expected +The Zorbo", reader.run("coterie finetune"))
+    assert reader.run("coterie chat", "Hello").strip()
+    assert "<html" in reader.request(
+        reader.start("coterie serve"), "curl -H 'Accept: text/html' http://127.0.0.1:8080"
+    )
+    reader.run("coterie train support.yaml --resume")
+    run = reader.start("coterie train support.yaml --invite", "--epochs 1")
+    reader.second.run("join", run.await_output(CODE)[0])
+    finish(run)
+
+
+def test_tables(reader):
+    rows = [
+        f"{age},{job},{'high' if age > 45 else 'low'}"
+        for age in range(17, 90)
+        for job in ("clerk", "farmer", "nurse")
+    ]
+    Path("people.csv").write_text("\n".join(["age,job,income", *rows]))
+    Path("new.csv").write_text("age,job\n20,clerk\n80,nurse\n")
+    reader.run("coterie train")
+    assert re.findall(r"(low|high),", reader.run("coterie predict")) == ["low", "high"]
+    assert '"probability"' in reader.request(reader.start("coterie serve"))
+
+
+def test_pytorch_script(reader):
+    assert "epoch 4: accuracy" in reader.run("python")
+    assert "epoch 4: accuracy" in reader.run("coterie run --speeds")
+    script, scoring = blocks(reader.page, "python")
+    Path("train.py").write_text(f"{script.replace('epochs(5)', 'epochs(7)')}    {scoring}")
+    resumed = reader.run("coterie run --agents 2 --resume")
+    assert re.findall(r"epoch (\d): accuracy", resumed) == ["5", "6"]
+    assert list(Path("runs").glob("*/best.safetensors"))
+
+
+def test_trainer_script(reader):
+    outputs = [reader.run("python")]
+    shutil.rmtree("classifier")
+    outputs.append(reader.run("coterie run"))
+    plain, shared = (float(re.search(r"held-out loss: ([\d.]+)", text)[1]) for text in outputs)
+    assert shared == pytest.approx(plain, abs=1e-3)
+    transformers.ViTForImageClassification.from_pretrained("classifier")
+    assert "agent-1" in reader.run("coterie explain")
+
+
+def test_second_machine(reader):
+    reader.run("coterie examples")
+    run = reader.start("coterie train")
+    reader.join(run)
+    run.await_output(r"(agent-0 and laptop|laptop and agent-0) train")
+    run.await_output(r" best ")
+    reader.second.shell("ip link set eth0 down")
+    run.await_output(r"agent-0 trains alone")
+    reader.second.shell("ip link set eth0 up")
+    run.await_output(r"rejoined +laptop")
+    run.process.send_signal(signal.SIGINT)  # instead of waiting for five minutes
+    assert run.wait() == 130, run.output
+    assert blocks(reader.page, "text")[-1].splitlines()[0] in reader.run("coterie audit")
+
+
+def test_split_model(reader, language_model):
+    reader.run("coterie examples")
+    reader.run("python")
+    run = reader.start("coterie finetune", "--steps 2")
+    finish(reader.join(run))
+    finish(run)
+    assert "laptop holds" in reader.run("coterie explain")
+    server = reader.start("coterie serve")
+    reader.join(server)
+    assert '"finish_reason"' in reader.request(server)
+    assert "laptop holds" in server.output
+
+
+def test_images(reader, image_model):
+    for folder in ("photos", "more_photos"):
+        write_images(folder, ["cat", "dog"])
+    shutil.copytree("more_photos/cat", "unsorted")
+    pytest.importorskip("PIL.Image").open("unsorted/0.png").save("cat.jpg")
+    reader.run("coterie train", "--epochs 2")
+    reader.run("coterie train photos/ --model", "--epochs 2")
+    reader.run("coterie predict")
+    assert Path("predictions.csv").read_text().count(".png") == 5
+    assert "accuracy" in reader.run("coterie evaluate")
+    assert "cat.jpg" in reader.request(reader.start("coterie serve"))
+
+
+def test_federation(reader):
+    reader.run("coterie examples")
+    assert "accuracy" in reader.run("coterie federate")
+    reader.cd()
+    reader.run("python")
+    owner = reader.start("coterie federate")
+    owner.await_output("coterie join")
+    guests = [reader.start("coterie join", "--yes") for _ in range(3)]
+    for command in (*guests, owner):
+        finish(command)
+    assert "malignant," in reader.run("coterie predict")
+
+
+def test_reinforcement(reader):
+    reader.run("coterie train", "--set until.steps=4")
+    assert "over 100 episodes" in reader.run("coterie evaluate")
+    assert "return:" in reader.run("python")
+    reader.run("coterie examples")
+    reader.run("coterie train", "--set 'until={steps: 2}'")
