@@ -33,6 +33,8 @@ def test_a_run_resumes_within_an_epoch(task, tmp_path, monkeypatch):
     weights = [coterie.load(run.folder, step=12).state_dict() for run in (resumed, undisturbed)]
     torch.testing.assert_close(*weights)
     assert values(resumed, "epoch", "steps") == [4, 8, 12]
+    losses = values(undisturbed, "epoch", "loss")  # which ReduceLROnPlateau follows
+    assert values(resumed, "epoch", "loss") == pytest.approx(losses, rel=1e-5)
     assert values(resumed, "committed", "last_round") == [4, 6, 8, 12]
     assert values(resumed, "scores", "steps") == [4, 6, 8, 12]
     assert values(resumed, "progress", "samples")[-1] == 14

@@ -44,7 +44,9 @@ class EpochRecord:
     def restore(self, meta: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, which may be that of several agents."""
         self.num_epochs, self._remaining = epoch_progress(meta, self.num_train)
-        self.num_steps, self._evaluated_epoch = meta["num_steps"], self.num_epochs
+        self.num_steps = meta["num_steps"]
+        self._evaluated_epoch = meta.get("evaluated_epoch", self.num_epochs)
+        self._loss_sum, self._num_summed = meta.get("loss_sum", 0.0), meta.get("num_summed", 0)
 
     def checkpoint_meta(self, layout: Layout, order_digest: int) -> dict[str, Any]:
         """Return the metadata from which `restore` continues."""
@@ -55,6 +57,9 @@ class EpochRecord:
             "num_train": self.num_train,
             "order_digest": order_digest,
             "free": {str(epoch): spans for epoch, spans in self._remaining.items() if spans},
+            "loss_sum": 0.0 if self.is_epoch_complete else self._loss_sum,
+            "num_summed": 0 if self.is_epoch_complete else self._num_summed,
+            "evaluated_epoch": self._evaluated_epoch,
             "layout": describe_layout(layout),
             "metrics": self.metrics,
             "job": self._job.model_dump(by_alias=True, mode="json"),

@@ -179,6 +179,9 @@ class GroupRunMeta(_RunMeta):
     num_train: Count
     free: dict[Epoch, list[Annotated[list[Count], Field(min_length=2, max_length=2)]]]
     in_parts: list[Count] = Field(default_factory=list)
+    loss_sum: float = 0.0  # of `num_summed` samples of the unfinished epoch
+    num_summed: Count = 0
+    evaluated_epoch: Count = 0
 
 
 class SeparateRunMeta(_RunMeta):
