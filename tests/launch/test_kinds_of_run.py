@@ -27,6 +27,7 @@ from coterie.runs.folder.overview import overview_of
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log.event_log import read
 from coterie.scripts.user_loop.tracked_script import open_run
+from tests.stages.threads import use_threads
 from tests.support.federations import LR, SmallFederation, net, samples
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -47,13 +48,19 @@ def failing_metric(predictions, targets):
     raise ZeroDivisionError("a faulty metric")
 
 
-def make_job(end, budget="epochs", separate=False, **changes):
+def layers():
+    return torch.nn.Sequential(net(), torch.nn.Identity())
+
+
+def make_job(end, budget="epochs", separate=False, split=False, **changes):
     task = {
         "model": f"{PARTS}:net",
         "train": {"call": f"{PARTS}:samples", "with": {"num": 64}},
         "test": f"{PARTS}:samples",
         "metrics": {"m": f"{__name__}:failing_metric" if end == "fail" else f"{PARTS}:accuracy"},
     }
+    if split:
+        task |= {"model": f"{__name__}:layers", "blocks": ".", "stages": changes["agents"]}
     job = {
         "name": "run",
         "task": {"kind": "separate", "tasks": {"a": task, "b": task}} if separate else task,
@@ -99,6 +106,16 @@ def separate_tasks(end, folder):
 
 def agent_processes(end, folder):
     return single_device(end, folder, agents=2, strategy="all-reduce")
+
+
+def split_processes(end, folder):
+    return single_device(end, folder, split=True)
+
+
+def split_threads(end, folder):
+    with pytest.MonkeyPatch.context() as patch:
+        use_threads(patch)
+        return single_device(end, folder, split=True, agents=2)
 
 
 def federation(end, folder):
@@ -159,7 +176,12 @@ SEQUENCES = [("interrupt", "request", "finish"), ("fail",)]  # each run resumes 
     [
         *((kind, ends) for kind in (*IN_PROCESS, guest) for ends in SEQUENCES),
         (simulation, ("request",)),
-        *(pytest.param(agent_processes, ends, marks=pytest.mark.processes) for ends in SEQUENCES),
+        (split_threads, ("request", "finish")),
+        *(
+            pytest.param(kind, ends, marks=pytest.mark.processes)
+            for kind in (agent_processes, split_processes)
+            for ends in SEQUENCES
+        ),
     ],
 )
 def test_a_run_stops_resumes_and_fails(kind, ends, tmp_path):
@@ -179,7 +201,7 @@ def test_a_run_stops_resumes_and_fails(kind, ends, tmp_path):
     assert any(event["kind"] == "error" for event in events) == (ends == ("fail",))
 
 
-@pytest.mark.parametrize("kind", IN_PROCESS)
+@pytest.mark.parametrize("kind", [*IN_PROCESS, split_threads])
 def test_a_run_fails_if_its_last_checkpoint_cannot_be_written(kind, tmp_path, monkeypatch):
     def full_disk(*_):
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -235,7 +235,6 @@ def test_a_refused_job_leaves_no_folder(root, threads, task, keys, message):
     [
         ({"strategy": "diloco(4)"}, refusal("split/strategy")),
         ({"deterministic": True, "strategy": "all-reduce"}, refusal("split/deterministic")),
-        ({"engine": {"kind": "ray"}}, refusal("split/engine")),
         ({"agents": 2, "baselines": ["solo"]}, refusal("split/baselines")),
         ({"agents": 2, "drill": {"kill": "agent-0"}}, refusal("split/drill")),
         ({"agents": {"local": 2, "spares": 1}}, refusal("split/agents.spares")),

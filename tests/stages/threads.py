@@ -8,7 +8,8 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from coterie.launch import split_run
+from coterie.launch import choose_trainer, split_coordinator
+from coterie.launch.result import RunResult
 from coterie.model_split import StageMachine
 from coterie.stages.pool import AgentPool, in_process_agent
 from coterie.stages.training import learner, state
@@ -53,9 +54,14 @@ class Threads:
         self.pool.remove(name)
 
 
+def coordinate_here(folder, resume, show, is_split):
+    return RunResult(folder, *split_coordinator.train_split(folder, resume, show=show))
+
+
 def use_threads(monkeypatch):
     agents = Threads()
-    monkeypatch.setattr(split_run, "open_pool", agents.open_pool)
+    monkeypatch.setattr(choose_trainer, "supervise_run", coordinate_here)
+    monkeypatch.setattr(split_coordinator, "open_pool", agents.open_pool)
     monkeypatch.setattr(state, "MESSAGE_VALUES", 3000)  # slices the embeddings
     monkeypatch.setattr(learner, "SNAPSHOT_FRACTION", 0.0)  # leaves steps to replay
     return agents

@@ -161,8 +161,8 @@ class Agents(JobSection):
     spares: NonNegativeInt = 0
     """The number of extra processes on this machine that stand by to replace failed agents."""
     memory: Size | None = None
-    """The memory that each agent on this machine may use, such as `2GB` or `2Gi`. By default, the
-    agents on a device divide its free memory."""
+    """The memory that each agent on this machine or on Ray may use, such as `2GB` or `2Gi`. By
+    default, the agents on a device divide its free memory."""
     use_all: Flag = False
     """Whether slow agents take part even if the others would train faster without them. This needs
     a batch with two samples for each agent."""
@@ -436,7 +436,7 @@ class Job(JobSection):
         if isinstance(self.task, MultiSpec):
             check_task_owners(self.task.place, self.task.priority, tuple(self.task.tasks))
             check_agents(self.task.place, self.agents.names)
-        if not (self.can_be_split and self.engine.kind == "local"):
+        if not self.can_be_split:
             self.check_batch_per_agent()
         return self
 

@@ -729,12 +729,6 @@ _SPLITS = _group(
         "`deterministic`",
         "Their micro-batches depend on measured speeds, which changes the rounding.",
     ),
-    Restriction(
-        "engine",
-        "the Ray engine",
-        "Their agents are local processes or machines that join.",
-        "Start the run with `coterie up`.",
-    ),
     Restriction("baselines", "`baselines`", "A baseline needs the whole model on each agent."),
     Restriction(
         "drill",

@@ -16,6 +16,12 @@ class AgentExit(NamedTuple):
     num_starts: int
     log: str
 
+    @property
+    def start_failure(self) -> str:
+        """The error of a run that has not begun, or "" if the agent deserves another attempt."""
+        text = f"{self.name} failed while starting: {self.reason.removesuffix('.')}."
+        return f"{text} See {self.log}." if self.num_starts > 1 else ""
+
 
 @dataclass(kw_only=True)
 class AgentSupervisor(ABC):

@@ -78,30 +78,22 @@ def launch(
     job = pin_script_mode(job, read_meta(checkpoint_folder)[1] if checkpoint_folder else {})
     setups = setups and with_space_versions(setups, job)
     has_shards = is_split(job, checkpoint_folder)
-    if has_shards:
-        _check_batches_may_travel(job)
     with (
         open_run_folder(job, runs, resume) as run_folder,
         using_backup_models(run_folder),
         closing(TrackerProcesses(run_folder, job.track)) as trackers,
     ):
-        if not (has_shards or is_in_process(job)):
+        if has_shards:
+            stop_fork_server()
+            return supervise_run(run_folder, resume, trackers.watching(show), is_split=True)
+        if not is_in_process(job):
             with fork_server_for(job) as server:
                 return supervise_run(run_folder, resume, trackers.watching(show), server)
         stop_fork_server()
         import_torch()
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
-        train = _run_split if has_shards else train
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
-
-
-def _check_batches_may_travel(job: Job) -> None:
-    if job.share_data is False and job.agents.remote:
-        raise JobError(
-            "The agents of a split model receive their batches from this machine, but `share_data` "
-            "is off. Pass --share-data, or train a model that needs no split."
-        )
 
 
 def _check_backup(job: Job) -> None:
@@ -242,14 +234,6 @@ def _run_separate_tasks(
     from coterie.launch.separate_tasks import train_separate_tasks
 
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
-
-
-def _run_split(
-    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
-) -> RunEnd:
-    from coterie.launch.split_run import train_split
-
-    return train_split(job, run, resume_point)
 
 
 def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:

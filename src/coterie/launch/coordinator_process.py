@@ -288,12 +288,10 @@ class CoordinatorProcess:
         self._maintain_server()
         drill = self.job.drill
         restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
-        for name, reason, num_starts, log in self._agents.reap(time.monotonic(), restart_after_s):
-            if not self.coordinator.run.has_begun and num_starts > 1:
-                self.coordinator.run.fail(
-                    f"{name} failed while starting: {reason.removesuffix('.')}. See {log}."
-                )
-            self.coordinator.handle_loss(name, reason, time.monotonic())
+        for ended in self._agents.reap(time.monotonic(), restart_after_s):
+            if ended.start_failure and not self.coordinator.run.has_begun:
+                self.coordinator.run.fail(ended.start_failure)
+            self.coordinator.handle_loss(ended.name, ended.reason, time.monotonic())
         for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
             if self.coordinator.confirm_loss(name, reason, since_s, time.monotonic()):
                 del self._agents.unreachable_agents[name]

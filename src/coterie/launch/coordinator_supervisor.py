@@ -16,12 +16,18 @@ from coterie.engines.processes.fork_client import ForkServer
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.launch.result import RunResult
 from coterie.launch.run_keys import remove_keys
-from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, RestartCounter
+from coterie.machine.child_process import (
+    EXIT_DONE,
+    EXIT_INTERRUPTED,
+    EXIT_MODEL_LOST,
+    RestartCounter,
+)
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.run_folder import RunRefused
 from coterie.runs.folder.run_lock import descriptors_to_inherit
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.process_logs import COORDINATOR, append_line
@@ -32,6 +38,10 @@ STOP_SIGNALS: tuple[int, ...] = (
     (signal.SIGTERM, signal.SIGINT) if CTRL_BREAK is None else (CTRL_BREAK,)
 )
 NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+COMMAND = (sys.executable, "-m", "coterie.launch.coordinator_process")
+# With -P, files in the user's folder cannot shadow the libraries that a model needs.
+SPLIT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.split_process")
+ERROR_HEADING = "The run has failed:"  # Output before this line is not part of the error.
 
 
 def supervise_run(
@@ -39,12 +49,13 @@ def supervise_run(
     resume: Path | None,
     show: EventCallback,
     fork_server: ForkServer | None = None,
+    is_split: bool = False,
 ) -> RunResult:
     """Start the coordinator of a run and show the run's events until it ends."""
     events_file = run_folder / EVENTS_FILE
-    num_seen, summary = count_events(events_file), dict[str, Any]()
+    num_seen, ending = count_events(events_file), dict[str, dict[str, Any]]()
     has_decided = False  # before a first decision, agents hold nothing that could be lost
-    coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server)
+    coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split)
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
         while True:
             for event in follow(events_file, until=lambda: coordinator.popen.poll() is not None):
@@ -54,19 +65,31 @@ def supervise_run(
                 show(event)
                 has_decided |= event["kind"] in ("decision", "homes", "progress")
                 has_decided &= not event.get("is_relaunch")
-                if event["kind"] == "summary":
-                    summary = event
+                if event["kind"] == "summary" or (is_split and event["kind"] == "stopped"):
+                    ending[event["kind"]] = event
             error_output = coordinator.wait_for_error_output()
-            if not coordinator.restart_if_needed(has_decided):
+            if "stopped" in ending or not coordinator.restart_if_needed(has_decided):
                 break
     exit_code = coordinator.popen.returncode
     if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
         exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
-    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # no restart will need the keys
-        remove_keys(run_folder)
-    if exit_code == EXIT_REFUSED and not has_decided:
+    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED) or is_split:
+        remove_keys(run_folder)  # No restart will need them.
+    if exit_code == EXIT_REFUSED and (is_split or not has_decided):
         raise RunRefused(error_output)
-    if exit_code == EXIT_INTERRUPTED or summary:
+    return _result(run_folder, exit_code, ending, error_output)
+
+
+def _result(
+    run_folder: Path, exit_code: int, ending: dict[str, dict[str, Any]], error_output: str
+) -> RunResult:
+    """Return the result that a run's last events describe, or raise TrainingError without them."""
+    if exit_code < 0 and (stopped := ending.get("stopped")):  # It was killed while it was exiting.
+        error_output = stopped["reason"]
+        exit_code = EXIT_INTERRUPTED if error_output == INTERRUPTED else EXIT_FAILED
+        exit_code = EXIT_DONE if stopped["ok"] else exit_code
+    if exit_code == EXIT_INTERRUPTED or ending:
+        summary = ending.get("summary", {})
         result_summary = {**summary, "error": error_output} if exit_code == EXIT_FAILED else summary
         return RunResult(run_folder, exit_code, result_summary)
     found = error_output.rpartition("\n")[2] or f"it ended with code {exit_code}"
@@ -81,9 +104,14 @@ class _CoordinatorSupervisor:
     """Starts, restarts and stops the coordinator's process."""
 
     def __init__(
-        self, run_folder: Path, resume: Path | None, fork_server: ForkServer | None = None
+        self,
+        run_folder: Path,
+        resume: Path | None,
+        fork_server: ForkServer | None = None,
+        is_split: bool = False,
     ) -> None:
-        self._fork_server = fork_server
+        self._fork_server, self._is_split = fork_server, is_split
+        self._earlier_checkpoints = checkpoint.run_checkpoints(run_folder)
         self._run_folder, self._resume = run_folder, resume
         self._remaining_signals = iter(STOP_SIGNALS)
         self.is_stop_requested = False
@@ -91,7 +119,7 @@ class _CoordinatorSupervisor:
         self.popen = self._start(resume)
 
     def _start(self, resume: Path | None, restart_mode: str = "") -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "coterie.launch.coordinator_process"]
+        command = list(SPLIT_COMMAND if self._is_split else COMMAND)
         command += [str(self._run_folder), str(os.getpid())]
         command += ["" if resume is None else str(resume), restart_mode]
         descriptors = descriptors_to_inherit(self._run_folder)
@@ -121,6 +149,8 @@ class _CoordinatorSupervisor:
             text = line.decode(errors="replace")
             if text.startswith(WARNING_PREFIX):
                 print(text, end="", file=sys.stderr, flush=True)
+            elif text.strip() == ERROR_HEADING:
+                self._output_lines.clear()
             else:
                 self._output_lines.append(text)
 
@@ -135,10 +165,11 @@ class _CoordinatorSupervisor:
         may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
         if not may_restart:
             return False
-        if self.popen.returncode == EXIT_MODEL_LOST:
-            has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None
-            resume, mode = self._run_folder if has_checkpoint else self._resume, "restart"
-        elif self.popen.returncode < 0 and has_decided:
+        is_killed = self.popen.returncode < 0 and has_decided
+        # The stages of a split model may have been in different steps, so their state is useless.
+        if self.popen.returncode == EXIT_MODEL_LOST or (is_killed and self._is_split):
+            resume, mode = self._run_folder if self._has_saved() else self._resume, "restart"
+        elif is_killed:
             resume, mode = None, "take over"
         else:
             return False
@@ -148,6 +179,11 @@ class _CoordinatorSupervisor:
         if self.is_stop_requested:
             self.popen.send_signal(STOP_SIGNALS[0])
         return True
+
+    def _has_saved(self) -> bool:
+        """Return whether there is a checkpoint besides those that a resume may have passed over."""
+        is_new = checkpoint.run_checkpoints(self._run_folder) != self._earlier_checkpoints
+        return is_new and checkpoint.newest_checkpoint(self._run_folder) is not None
 
     def interrupt(self) -> None:
         """Ask the coordinator to save and stop. A second call stops it, a third kills it."""

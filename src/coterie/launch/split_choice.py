@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from coterie.agents.whole_model import can_train_whole
+from coterie.config.engine import LOCAL
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import unsupported
@@ -44,15 +45,23 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
             return False
     if problems:
         raise JobError(unsupported(problems[0]))
-    _check_task(spec, _num_local(job) + job.agents.remote)
+    _check_task(job, spec)
+    if job.share_data is False and (job.agents.remote or not _has_agents_here(job)):
+        raise JobError(
+            "The agents of a split model receive their batches from this machine, but `share_data` "
+            "is off. Pass --share-data, or train a model that needs no split."
+        )
     return True
+
+
+def _has_agents_here(job: Job) -> bool:
+    return job.agents.local != 0 and (job.engine.kind == "local" or job.engine.address == LOCAL)
 
 
 def _unsupported_keys(job: Job) -> list[str]:
     settings = {
         "split/deterministic": job.deterministic,
         "split/strategy": job.strategy != "auto",
-        "split/engine": job.engine.kind != "local",
         "split/baselines": job.baselines,
         "split/drill": job.drill,
         "split/agents.spares": job.agents.spares,
@@ -62,8 +71,10 @@ def _unsupported_keys(job: Job) -> list[str]:
     return [key for key, is_set in settings.items() if is_set]
 
 
-def _check_task(spec: LanguageModelSpec | TaskSpec, num_agents: int) -> None:
-    if spec.stages and spec.stages > num_agents:
+def _check_task(job: Job, spec: LanguageModelSpec | TaskSpec) -> None:
+    num_agents = _num_local(job) + job.agents.remote
+    is_counted = job.engine.kind == "local" or job.agents.local != "auto"
+    if is_counted and spec.stages and spec.stages > num_agents:
         raise JobError(
             f"{spec.stages} stages need {spec.stages} agents, but the job has {num_agents}. Raise "
             "--agents or `agents.remote`, or use fewer stages."
@@ -82,7 +93,7 @@ def _num_local(job: Job) -> int:
 def _exceeds_free_memory(job: Job, spec: LanguageModelSpec) -> bool:
     """Return whether a job without a memory limit needs shards, and its model supports them."""
     try:
-        if job.agents.local == 0 or _fits_whole(job):
+        if not _has_agents_here(job) or _fits_whole(job):
             return False
         from coterie.data.pretrained.weights import ModelSource
         from coterie.shards.check import check_architecture
@@ -96,6 +107,6 @@ def _exceeds_free_memory(job: Job, spec: LanguageModelSpec) -> bool:
 def _fits_whole(job: Job) -> bool:
     import_torch()
     limit_bytes = job.agents.memory
-    if limit_bytes is None or job.agents.local != 0:
+    if limit_bytes is None or _has_agents_here(job):
         limit_bytes = agent_memory_bytes(limit_bytes, _num_local(job))
     return can_train_whole(job, limit_bytes)

@@ -24,12 +24,12 @@ from coterie.types import Layout
 class EpochRecord:
     """Knows what a loop has trained on, and describes it as events and checkpoint metadata.
 
-    `member` is the agent that the events name.
+    `member` is the agent that the events name. `spent_s` counts towards a limit in minutes.
     """
 
-    def __init__(self, job: Job, num_train: int, member: str) -> None:
+    def __init__(self, job: Job, num_train: int, member: str, spent_s: float = 0.0) -> None:
         check_batch(job.batch, num_train)
-        self._job, self.num_train, self._member = job, num_train, member
+        self._job, self.num_train, self._member, self._spent_s = job, num_train, member, spent_s
         self.num_steps = self.num_epochs = 0  # including those before a resume
         self.num_samples = 0  # since the resume
         self.data_epoch = 0  # the epoch that was begun last
@@ -148,7 +148,8 @@ class EpochRecord:
         return self.num_epochs + sum(num / self.num_train for num in trained)
 
     def _done(self, elapsed_s: float) -> dict[str, float]:
-        return {"epochs": self.epochs_done, "steps": self.num_steps, "minutes": elapsed_s / 60}
+        minutes = (self._spent_s + elapsed_s) / 60
+        return {"epochs": self.epochs_done, "steps": self.num_steps, "minutes": minutes}
 
     def reached_limit(self, elapsed_s: float) -> str:
         """Describe the first limit of `until` that is reached, or return "" if there is none."""

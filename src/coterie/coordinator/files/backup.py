@@ -73,14 +73,14 @@ class BackupProvider:
             remedy = f"Join with --name {self._name} on the machine that should keep the copy."
             self._warn(f"{self._name} is not connected. {remedy}")
 
-    def finish(self, is_aborted: Callable[[], bool] = bool) -> None:
+    def finish(self) -> None:
         """Wait while the backup machine copies the last checkpoint, and warn if it does not."""
         self._phase = "ended"
         version = self._version()
         if version and self._is_present and self._report.version != version:
             text = f"Waiting for {self._name} to copy the last checkpoint."
             self._log(events.Backup(member=self._name, text=text))
-        while version and self._is_present and not is_aborted():
+        while version and self._is_present:
             mark_alive()
             time.sleep(POLL_S)
         self._log_copy()

@@ -138,7 +138,7 @@ class AgentPlacer:
         code_args = ("--accept-code",) if self._job.agents.ship else ()
         spec = AgentLaunchSpec(
             self._run_id, slot.name, self._endpoint, self._key, self._job.root, slot.num_threads,
-            code_args, self._cluster,
+            code_args, self._cluster, self._job.agents.memory,
         )  # fmt: skip
         engine = self._job.engine
         node_affinity = NodeAffinitySchedulingStrategy(slot.node_id, soft=False)

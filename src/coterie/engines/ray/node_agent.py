@@ -22,6 +22,7 @@ import coterie
 from coterie.engines.processes.fork_client import FAST_DNS_ENV
 from coterie.errors import JoinError
 from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line
+from coterie.machine.memory_limit import limit_environment
 from coterie.transport.control.keys import JoinKey
 
 # The script prints the agent's process ID first, and its exit code last.
@@ -41,6 +42,7 @@ class AgentLaunchSpec:
     num_threads: int = 1
     code_args: tuple[str, ...] = ()  # options with which it accepts the run's code
     cluster: str = ""  # the cluster's address, for its data sets
+    memory_bytes: int | None = None
 
     def command(self, key_file: Path) -> list[str]:
         """Return the command that starts the agent."""
@@ -119,11 +121,12 @@ class NodeAgent:
     def _run_agent(self) -> int:
         key_file, log_file = self._folder / "join.key", self._folder / "agent.log"
         JoinKey.parse(self._spec.key).write(key_file)
+        limit = limit_environment(self._spec.memory_bytes)
         with log_file.open("ab") as log_stream:
             shell = subprocess.Popen(
                 ["sh", "-c", LAUNCH_SCRIPT, "agent", *self._spec.command(key_file)],
                 cwd=self._folder,
-                env=agent_environment(os.environ, self._spec.cluster),
+                env=agent_environment(os.environ, self._spec.cluster) | limit,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log_stream,

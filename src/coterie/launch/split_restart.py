@@ -1,0 +1,42 @@
+"""Reads from the event log what a split run's coordinator needs to know after a crash."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from coterie.runs.log.event_text import Event
+
+
+@dataclass
+class BeforeCrash:
+    """What has happened since the user started or resumed the run."""
+
+    endpoint: str = ""  # to which joined agents reconnect
+    elapsed_s: float = 0.0
+    num_agents: int = 0  # in the last plan
+    num_lost: int = 0
+
+    @classmethod
+    def read(cls, events: Iterable[Event]) -> BeforeCrash:
+        """Add up the work of the coordinators that have crashed.
+
+        >>> start = [{"kind": "run", "endpoint": "pi:7000"}, {"kind": "progress", "elapsed_s": 5}]
+        >>> BeforeCrash.read([*start, *start, {"kind": "coordinator"}, *start])
+        BeforeCrash(endpoint='pi:7000', elapsed_s=10.0, num_agents=0, num_lost=0)
+        """
+        found, started_s, is_restart = cls(), 0.0, False
+        for event in events:
+            match event["kind"]:
+                case "coordinator" | "stopped":
+                    is_restart = event["kind"] == "coordinator"
+                case "run":
+                    found = found if is_restart else cls(event.get("endpoint", ""))
+                    started_s, is_restart = found.elapsed_s, False
+                case "progress":
+                    found.elapsed_s = started_s + (event.get("elapsed_s") or 0.0)
+                case "decision":
+                    found.num_agents = len(event["chosen"]["shares"])
+                case "agent":
+                    found.num_lost += event["state"] == "lost"
+        return found
