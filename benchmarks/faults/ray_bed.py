@@ -176,6 +176,7 @@ class RayBed:
 @contextmanager
 def ray_bed(bed: Bed, head: str, tuning: Mapping[str, str] | None = None) -> Iterator[RayBed]:
     folder = Path(tempfile.mkdtemp(prefix="cr-"))  # socket paths below it must be short
+    (folder / "ray_bootstrap_config.yaml").write_text("{}")  # or Ray asks which cloud this is
     token = folder / "token"
     token.write_text(secrets.token_hex(32))
     token.chmod(0o600)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
+from coterie.deploy.needs import Needs, StageNeeds
 from coterie.errors import JobError
 from coterie.sync.parser import parse
 
@@ -12,23 +13,39 @@ JOIN_TIMEOUT_S = 86_400.0  # Nodes may first have to start or become free.
 
 
 def count_agents(job: Job, wanted: int | None) -> int:
-    """Return the number of agents to start, or raise `JobError` if the strategy needs more."""
+    """Return the number of agents to start, or raise `JobError` if the job needs more."""
     least = min_agents(job)
     num_agents = wanted or job.agents.num_requested or max(least, 2)
     if num_agents < least:
+        subject = "`task.stages`" if job.strategy == "auto" else f"The strategy {job.strategy}"
         raise JobError(
-            f"The strategy {job.strategy} needs at least {least} agents, not {num_agents}. "
-            "Request more agents."
+            f"{subject} needs at least {least} agents, not {num_agents}. Request more agents."
         )
     return num_agents
 
 
 def min_agents(job: Job) -> int:
-    """Return the fewest agents with which the job's strategy works."""
-    return 1 if job.strategy == "auto" else parse(job.strategy).min_members
+    """Return the fewest agents that the job's strategy or its number of stages needs."""
+    if job.strategy != "auto":
+        return parse(job.strategy).min_members
+    return getattr(job.task, "stages", None) or 1
 
 
-def cluster_job(job: Job, root: str, num_awaited: int, on_ray: bool = False) -> Job:
+def count_awaited(job: Job, needs: Needs, num_agents: int) -> int:
+    """Return the number of agents that each start waits for. A deterministic run needs all."""
+    if isinstance(needs, StageNeeds):
+        return needs.num_stages
+    return num_agents if job.deterministic else min_agents(job)
+
+
+def memory_limit_bytes(needs: Needs) -> int | None:
+    """Return the `--memory` of a stage, which would otherwise plan with more than it requested."""
+    return needs.limit_bytes if isinstance(needs, StageNeeds) else None
+
+
+def cluster_job(
+    job: Job, root: str, num_awaited: int, on_ray: bool = False, memory_bytes: int | None = None
+) -> Job:
     """Remove a job's local settings, and make it start once `num_awaited` agents have joined."""
     if isinstance(job.task, MultiSpec) and not isinstance(job.task.place, str):
         raise JobError(unsupported("deploy/task.place"))
@@ -37,6 +54,7 @@ def cluster_job(job: Job, root: str, num_awaited: int, on_ray: bool = False) -> 
         return parse_job(data)
     agents = {"local": num_awaited} if on_ray else {"local": 0, "remote": num_awaited}
     data["agents"] = {**agents, "use_all": job.agents.use_all, "join_timeout_s": JOIN_TIMEOUT_S}
+    data["agents"]["memory"] = memory_bytes
     data["engine"] = {"kind": "ray", "most": "all"} if on_ray else {}
     del data["listen"], data["drill"]
     return parse_job(data)

@@ -85,6 +85,27 @@ class Needs:
         return _rounded(GIB + (num_kept + 1) * self.checkpoint_bytes(2 * num_agents), GIB)
 
 
+@dataclass(frozen=True)
+class StageNeeds(Needs):
+    """The resources for one agent of a split model. All agents together hold its state once."""
+
+    num_stages: int  # the fewest agents that hold the model
+    state_bytes: int  # of a checkpoint
+    coordinating_bytes: int
+    limit_bytes: int | None = None  # within which the planner keeps each agent
+
+    def checkpoint_bytes(self, num_agents: int) -> int:
+        return self.state_bytes
+
+    def coordinator_bytes(self, num_agents: int) -> int:
+        """Return the memory of the coordinator, which streams checkpoints to disk."""
+        return _rounded(self.coordinating_bytes)
+
+    def volume_bytes(self, num_agents: int, num_kept: int) -> int:
+        """Estimate the volume, which also holds two snapshots and the best weights."""
+        return super().volume_bytes(num_agents, num_kept + 3)
+
+
 def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
     """Derive the needs from a run's peak use, or return None if no agent has reported any."""
     used_bytes = num_parameters = 0

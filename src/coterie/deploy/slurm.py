@@ -11,7 +11,12 @@ from pathlib import Path
 
 from coterie.config.job import Job, dump_job
 from coterie.config.support import unsupported
-from coterie.deploy.cluster_job import cluster_job, count_agents, min_agents
+from coterie.deploy.cluster_job import (
+    cluster_job,
+    count_agents,
+    count_awaited,
+    memory_limit_bytes,
+)
 from coterie.deploy.needs import MIB, Needs
 from coterie.errors import JobError
 
@@ -28,6 +33,12 @@ class Allocation:
     minutes: int = 240
     options: Sequence[str] = ()  # additional sbatch options
 
+    def num_agents(self, job: Job) -> int:
+        """Return the number of agents, which fill whole nodes."""
+        per_node = max(1, self.gpus)
+        wanted = self.nodes and self.nodes * per_node
+        return per_node * math.ceil(count_agents(job, wanted) / per_node)
+
 
 @dataclass(frozen=True)
 class Places:
@@ -42,11 +53,10 @@ def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) 
     """Return the batch script and its job file, by name."""
     if job.federation is not None:
         raise JobError(unsupported("federation/cluster"))
-    per_node = max(1, allocation.gpus)
-    wanted = allocation.nodes and allocation.nodes * per_node
-    num_nodes = math.ceil(count_agents(job, wanted) / per_node)
+    num_agents, limit_bytes = allocation.num_agents(job), memory_limit_bytes(needs)
+    num_nodes = num_agents // max(1, allocation.gpus)
     directives = [f"--job-name={job.name}", *_directives(needs, allocation, num_nodes)]
-    variables = {**vars(places), "code": job.root}
+    variables = {**vars(places), "code": job.root, "memory_bytes": limit_bytes or ""}
     lines = [
         "#!/bin/bash",
         *(f"#SBATCH {each}" for each in directives),
@@ -54,8 +64,8 @@ def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) 
         *(f"{name}={_quoted(str(value))}" for name, value in variables.items()),
         Path(__file__).with_name("slurm_body.sh").read_text(),
     ]
-    num_awaited = num_nodes * per_node if job.deterministic else min_agents(job)
-    job_text = dump_job(cluster_job(job, job.root, num_awaited))
+    num_awaited = count_awaited(job, needs, num_agents)
+    job_text = dump_job(cluster_job(job, job.root, num_awaited, memory_bytes=limit_bytes))
     return {SCRIPT_FILE: "\n".join(lines), "job.yaml": job_text}
 
 

@@ -40,7 +40,7 @@ trap 'stop slurm' TERM # Slurm ends the job, and decides itself whether to reque
 srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
   --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$(declare -f agent); agent \"\$@\"" agent \
   "$python" -m coterie.cli join "$host:$port" --key "$folder/keys/join.key" --root "$code" \
-  --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait &
+  --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait ${memory_bytes:+"--memory=$memory_bytes"} &
 agents=$!
 
 # Once all agents have exited, the coordinator gets a minute to finish, so that no nodes sit idle.

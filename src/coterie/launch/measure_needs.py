@@ -12,11 +12,13 @@ from pathlib import Path
 import psutil
 import torch
 
+from coterie.agents.whole_model import can_train_whole
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.deploy.needs import EXCHANGE_BYTES, MIB, STATE_BYTES, Needs
 from coterie.errors import JobError
-from coterie.machine.resources import granted_cores
+from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.serving.inputs.longest_input import longest_input
 from coterie.serving.inputs.made_up_inputs import make_up_inputs
 from coterie.serving.loading.open import OpenedModel
@@ -34,6 +36,12 @@ RESPONSE_BYTES = 48  # per output value, for its JSON text and the copies made t
 
 def measure_training(job: Job) -> Needs:
     """Measure steps of all tasks on the whole batch, as the last agent left runs them."""
+    is_language_model = isinstance(job.task, LanguageModelSpec)
+    if is_language_model and not can_train_whole(job, memory_available_bytes()):
+        raise JobError(
+            "This machine lacks the memory to measure the whole model. Set `task.stages` to split "
+            "it among the agents."
+        )
     learners = list(_learners(job))
     batches = [[n % each.task.num_train for n in range(job.batch)] for each in learners]
 

@@ -151,8 +151,8 @@ def slurm(
         from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
 
         job = options.load_job(path, args or ())
-        needs = options.job_needs(job, on_gpu=options.gpus > 0)
         allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
+        needs = options.training_needs(job, allocation.num_agents(job), options.gpus > 0)
         places = Places(sys.executable, out.resolve(), options.runs.resolve())
         files = slurm_files(job, needs, allocation, places)
         if options.force:  # Without it, only generated files are replaced.

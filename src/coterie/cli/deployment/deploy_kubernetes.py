@@ -11,6 +11,7 @@ from coterie import __version__
 from coterie.cli.deployment.deploy_options import KubernetesOptions
 from coterie.cli.protect_inputs import check_outputs
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
@@ -54,6 +55,8 @@ def write_deployment(
     else:
         name, root, needs = job.name, job.root, partial(options.job_needs, job, options.gpu)
         work = _serving_of_job(job, options) if options.serve else _training(job, options)
+        if isinstance(work, Training):
+            needs = partial(options.training_needs, job, work.num_agents, options.gpu)
     if options.code == "image":
         contexts.append(_code_context(Path(root).resolve(), out.resolve(), options.runs.resolve()))
     sources = read_modules(Path(root), [options.model.partition(":")[0]] * bool(options.model))
@@ -101,6 +104,7 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
     if job.federation is None:
         if options.using == "kubeedge":
             raise JobError(unsupported("agents/kubeedge"))
+        _check_local_files(job, options)
         return training(count_agents(job, options.agents), keep_cluster=options.keep_cluster)
     if options.using == "kuberay":
         raise JobError(unsupported("federation/cluster"))
@@ -114,6 +118,18 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
         guest_job=Terms.of(job).job_at(job.root),
         guest_data=options.guest_data or Training.guest_data,
     )
+
+
+def _check_local_files(job: Job, options: KubernetesOptions) -> None:
+    """Refuse a language model's files beside the job, which a ConfigMap of code leaves out."""
+    if not isinstance(job.task, LanguageModelSpec) or options.code != "files":
+        return
+    for key, path in (("model", job.task.model), ("train", job.task.train)):
+        if isinstance(path, str) and not Path(path).is_absolute() and Path(job.root, path).exists():
+            raise JobError(
+                f"`task.{key}` names {path} in the job's folder, but the pods get only its Python "
+                "files. Pass --code image or --code volume:CLAIM, or name a path below --data."
+            )
 
 
 def _serving_of_job(job: Job, options: KubernetesOptions) -> Serving:

@@ -78,6 +78,24 @@ class DeployOptions:
 
         return load_job_or_script(path, args, self.overrides or ())
 
+    def training_needs(self, job: Job, num_agents: int, on_gpu: bool) -> Needs:
+        """Estimate the resources of each agent, which holds the whole model or a shard of it."""
+        from coterie.deploy.cluster_job import cluster_job
+        from coterie.deploy.needs import StageNeeds
+        from coterie.launch.split_choice import is_split
+
+        limit_bytes = job.agents.memory
+        if not is_split(cluster_job(job, job.root, num_agents, memory_bytes=limit_bytes)):
+            return self.job_needs(job, on_gpu)
+        from coterie.launch.split_needs import assume_stage_needs, predict_stage_needs
+
+        num_stages = getattr(job.task, "stages", None) or num_agents
+        found = self.needs(lambda: predict_stage_needs(job, num_stages), on_gpu)
+        needs = found if isinstance(found, StageNeeds) else assume_stage_needs(found, num_stages)
+        if not on_gpu:  # On a GPU, the limit applies to its memory, which is not requested.
+            limit_bytes = min(limit_bytes or needs.memory_bytes, needs.memory_bytes)
+        return replace(needs, limit_bytes=limit_bytes)
+
     def job_needs(self, job: Job, on_gpu: bool) -> Needs:
         """Estimate an agent's resources from the job's newest run, or by training a few steps."""
 

@@ -26,14 +26,14 @@ def ray_training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
     """Run the coordinator on the head, with the volume, and an agent on each worker."""
-    num = training.num_agents
+    num, num_awaited = training.num_agents, training.num_awaited(settings)
     head_bytes = settings.needs.coordinator_bytes(num)
     head = _head(settings, coordinator_mounts(settings, training), head_bytes)
     cluster = _cluster(
         settings,
         pods.near_volume(settings, head, runs_claim(settings.name)),
         _worker(settings, mounts.code_and_data(settings)),
-        {"replicas": num, "minReplicas": training.num_awaited, "maxReplicas": MAX_GROWTH * num},
+        {"replicas": num, "minReplicas": num_awaited, "maxReplicas": MAX_GROWTH * num},
     )
     submitter = pods.container(settings, "submitter", [], resources=pods.resources(512 * MIB, 0.1))
     job: Fields = {

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from coterie.config.job import Job, dump_job
-from coterie.deploy.cluster_job import cluster_job, min_agents
+from coterie.deploy.cluster_job import cluster_job, count_awaited, memory_limit_bytes
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes import mounts, objects, pods
 from coterie.deploy.kubernetes.settings import Settings
@@ -48,10 +48,9 @@ class Training:
     guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
 
-    @property
-    def num_awaited(self) -> int:
-        """The number of agents that each start waits for. A deterministic run needs all."""
-        return self.num_agents if self.job.deterministic else min_agents(self.job)
+    def num_awaited(self, settings: Settings) -> int:
+        """Return the number of agents that each start waits for."""
+        return count_awaited(self.job, settings.needs, self.num_agents)
 
 
 def training_objects(
@@ -99,7 +98,9 @@ def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mo
 
 def _job_files(settings: Settings, training: Training) -> dict[str, str]:
     on_ray = settings.using == "kuberay"
-    return {"job.yaml": dump_job(cluster_job(training.job, at.CODE, training.num_awaited, on_ray))}
+    num_awaited, limit_bytes = training.num_awaited(settings), memory_limit_bytes(settings.needs)
+    job = cluster_job(training.job, at.CODE, num_awaited, on_ray, limit_bytes)
+    return {"job.yaml": dump_job(job)}
 
 
 def _runs_mount(settings: Settings) -> mounts.Mount:
@@ -118,7 +119,7 @@ def _service(settings: Settings, address: str) -> Fields:
 
 def _coordinator(settings: Settings, training: Training) -> Fields:
     needs, has_guests = settings.needs, training.job.federation is not None
-    args = ["up", at.JOB_FILE, "--wait", training.num_awaited, "--listen", LISTEN]
+    args = ["up", at.JOB_FILE, "--wait", training.num_awaited(settings), "--listen", LISTEN]
     resources = pods.resources(needs.coordinator_bytes(training.num_agents), 0.5)
     if has_guests:  # The owner evaluates the model, and holds an update from each guest.
         args = ["federate", at.JOB_FILE, "--set", f"listen={LISTEN}"]
@@ -157,6 +158,8 @@ def _agents(settings: Settings, num_agents: int) -> Fields:
         *("--root", at.CODE, "--threads", settings.needs.cores, "--wait"),
         *("--allow", "*"),  # as for all agents that a run's owner starts
     ]
+    if limit_bytes := memory_limit_bytes(settings.needs):
+        args += ["--memory", limit_bytes]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
     folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
     template = pods.pod_template(

@@ -69,11 +69,7 @@ def plan_split(
         NotEnoughMemory: If no plan fits.
         JobError: If the model has too few blocks for `num_stages`.
     """
-    if num_stages and num_stages > len(size.blocks) + 1:
-        raise JobError(
-            f"The model has only {len(size.blocks)} blocks, so it cannot be split into "
-            f"{num_stages} stages. Choose fewer stages."
-        )
+    _check_num_stages(size, num_stages)
     num_stages = num_stages and min(num_stages, len(machines))
     search = _Search(size, work)
     plans = list(search.plans(machines, num_stages, previous))
@@ -92,21 +88,37 @@ def plan_split(
     return replace(best, reasons=reasons)
 
 
-def _shortage(
+def _check_num_stages(size: ModelSize, num_stages: int | None) -> None:
+    if num_stages and num_stages > len(size.blocks) + 1:
+        raise JobError(
+            f"The model has only {len(size.blocks)} blocks, so it cannot be split into "
+            f"{num_stages} stages. Choose fewer stages."
+        )
+
+
+def lacking_bytes(
     size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
-) -> NotEnoughMemory:
-    """Find the memory that each machine would need in addition."""
-    known = machines or [StageMachine("", 0, PROCESS_BYTES, 1.0, 1.0)]
+) -> int:
+    """Return the memory that each machine needs in addition, so that some plan fits."""
+    _check_num_stages(size, num_stages)
 
     def fits(extra_bytes: int) -> bool:
-        larger = [replace(each, memory_bytes=each.memory_bytes + extra_bytes) for each in known]
+        larger = [replace(each, memory_bytes=each.memory_bytes + extra_bytes) for each in machines]
         return any(_Search(size, work).plans(larger, num_stages, None, max_replicas=1))
 
     upper_bytes = 64 * SHORTAGE_STEP_BYTES
     while not fits(upper_bytes):
         upper_bytes *= 8
     extras = range(0, upper_bytes + 1, SHORTAGE_STEP_BYTES)
-    extra_bytes = extras[bisect.bisect_left(extras, True, key=fits)]
+    return extras[bisect.bisect_left(extras, True, key=fits)]
+
+
+def _shortage(
+    size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
+) -> NotEnoughMemory:
+    """Describe the missing memory, and the settings with which the model would fit."""
+    known = machines or [StageMachine("", 0, PROCESS_BYTES, 1.0, 1.0)]
+    extra_bytes = lacking_bytes(size, work, known, num_stages)
     missing_bytes = extra_bytes * (num_stages or len(known))
     are_too_small = not any(map(_Search(size, work).holds_ends, known))
     bits = _fitting_bits(size, work, known, num_stages)

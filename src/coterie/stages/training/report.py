@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -10,7 +11,7 @@ import psutil
 
 from coterie.errors import format_size
 from coterie.machine.memory_limit import peak_resident_bytes
-from coterie.model_split import SplitPlan
+from coterie.model_split import Shard, SplitPlan
 from coterie.runs.log import events
 from coterie.runs.log.plan_text import split_strategy
 from coterie.runs.log.process_logs import COORDINATOR
@@ -68,11 +69,9 @@ class SplitReport:
         self._log(events.Decision(number=self._number, cause=cause, chosen=chosen, reasons=reasons))
 
     def _predict_own_bytes(self, plan: SplitPlan) -> int:
-        """Predict the coordinator's peak, at which it holds one trained tensor of each stage."""
-        num_values = MESSAGE_COPIES * min(MESSAGE_VALUES * len(plan.stages), self._task.layout.size)
-        for stage in plan.pipelines[0] if self._task.work.trains_all else ():
-            num_values += max(part.largest_params for part in self._task.size.parts(stage.shard))
-        needed_bytes: int = psutil.Process().memory_info().rss + BYTES_PER_VALUE * num_values
+        shards = [stage.shard for stage in plan.pipelines[0]]
+        needed_bytes: int = psutil.Process().memory_info().rss
+        needed_bytes += transfer_bytes(self._task, shards, len(plan.stages))
         return max(peak_resident_bytes(), needed_bytes)
 
     async def add_step(
@@ -151,6 +150,14 @@ class SplitReport:
     def log_compression(self, codec: str, text: str) -> None:
         """Log how activations are sent, and why."""
         self._log(events.Compression(decision=self._number, codec=codec, text=text))
+
+
+def transfer_bytes(task: SplitTask, shards: Sequence[Shard], num_agents: int) -> int:
+    """Predict what the coordinator holds at its peak: messages, and one tensor of each shard."""
+    num_values = MESSAGE_COPIES * min(MESSAGE_VALUES * num_agents, task.layout.size)
+    for shard in shards if task.work.trains_all else ():
+        num_values += max(part.largest_params for part in task.size.parts(shard))
+    return BYTES_PER_VALUE * num_values
 
 
 def _size(num_bytes: int) -> str:
