@@ -41,6 +41,7 @@ test-processes: $(READY)
 test-long: libraries
 	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --durations=5
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
+	$(LIBRARIES)/bin/python -m pytest tests/e2e/test_pool_recovery.py -q -k Generation
 
 test-all:
 	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \

@@ -1,5 +1,9 @@
 import asyncio
+import queue
 import threading
+from contextlib import suppress
+from dataclasses import replace
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -11,9 +15,10 @@ from coterie.stages import measure, worker
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed, in_process_agent
 from coterie.stages.reports import AgentReport, describe_machine
-from coterie.stages.wire import Message
+from coterie.stages.wire import FORWARDED, Message
 from coterie.stages.worker import command
-from coterie.transport.data.calls import CallLost
+from coterie.transport.data.calls import CallAnswerer, CallLost
+from tests.serving.replicas.test_invitation import join
 
 
 class Recorder:
@@ -63,22 +68,74 @@ def test_urgent_commands_run_first_and_cancelled_ones_never():
     assert recorder.order == [*"adbc"]
 
 
-def test_a_blocked_command_counts_as_hung_and_an_idle_agent_does_not(monkeypatch):
-    monkeypatch.setattr(worker, "CHECK_S", 0)  # Each check still counts as a second.
-    recorder = Recorder()
+@pytest.mark.parametrize("blocked", ["command", "event loop", "replica"])
+def test_a_blocked_agent_counts_as_hung_and_an_idle_one_does_not(monkeypatch, blocked):
+    recorder, checks = Recorder(), queue.SimpleQueue()
     stage = worker.StageWorker({"r": lambda _: recorder}, worker.StageContext())
 
     async def run():
-        hung = asyncio.create_task(stage.wait_until_hung())
-        for _ in range(3 * int(worker.MIN_SILENCE_S)):
-            await asyncio.sleep(0)
-        assert not hung.done()
-        hung.add_done_callback(lambda _: recorder.gate.set())
-        await RemoteAgent("a", stage.respond).call("r.note", Message({"name": "blocked"}))
-        await hung
+        def wait(seconds):  # An idle loop responds between any two checks.
+            checks.put(seconds)
+            if checks.qsize() < 3 * worker.MIN_SILENCE_S:
+                asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result()
+            elif not was_idle.is_set():
+                was_idle.set()
+                is_blocked.wait()
+
+        loop, was_idle, is_blocked = (
+            asyncio.get_running_loop(),
+            threading.Event(),
+            threading.Event(),
+        )
+        monkeypatch.setattr(stage._is_closed, "wait", wait)
+        stage.watch(recorder.gate.set)
+        assert await asyncio.to_thread(was_idle.wait, 60)
+        if blocked != "event loop":
+            monkeypatch.setattr(worker, "MIN_SILENCE_S", float("inf"))  # Keep waiting for the loop.
+        is_blocked.set()
+        if blocked == "command":
+            await RemoteAgent("a", stage.respond).call("r.note", Message({"name": "blocked"}))
+        elif blocked == "replica":
+            stage.services["replica"] = SimpleNamespace(is_hung=True)
+            await asyncio.to_thread(recorder.gate.wait, 60)
+        assert recorder.gate.wait(60)
 
     asyncio.run(run())
-    assert recorder.order == ["blocked"]
+
+
+def test_a_replica_responds_concurrently():
+    async def run():
+        async def respond(frames):
+            await both.wait()
+            return frames
+
+        both, stage = asyncio.Barrier(2), worker.StageWorker({}, worker.StageContext())
+        stage.services["replica"] = SimpleNamespace(respond=respond)
+        async with asyncio.timeout(60):
+            return await asyncio.gather(*(stage.respond([FORWARDED, body]) for body in "ab"))
+
+    assert asyncio.run(run()) == [["a"], ["b"]]
+
+
+@pytest.mark.parametrize(("error", "waits"), [(KeyError, True), (JobError, False)])
+def test_joined_agents_wait_for_another_pool_only_after_a_crash(error, waits):
+    async def run():
+        with suppress(error):
+            async with open_pool(settings, lambda *_: None) as pool:
+                offer = (await asyncio.to_thread(join, pool.endpoint, key, "a")).job
+                about = [offer["pool_id"].encode()]
+                agent = CallAnswerer(offer["address"], key, "a", about, pool.endpoint)
+                responding = asyncio.create_task(agent.run(pytest.fail))
+                await pool.wait_for(1)
+                raise error("failed")
+        async with open_pool(replace(settings, listen=pool.endpoint), lambda *_: None) as pool:
+            await responding
+            assert not pool.agents
+        return agent.should_rejoin
+
+    settings = PoolSettings(())
+    key = settings.keys.join_key
+    assert asyncio.run(run()) == waits
 
 
 @pytest.mark.parametrize("name", ["r.private", "r.__init__", "other.note"])
@@ -116,11 +173,13 @@ def test_an_unclear_amount_of_memory_is_refused(size):
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_killed_agent_is_lost_and_restarts_with_its_limit():
+def test_a_frozen_agent_is_lost_and_restarts_with_its_limit(monkeypatch):
+    monkeypatch.setattr("coterie.stages.open_pool.NUM_FROZEN_CHECKS", 1)
+
     async def run():
         async with open_pool(PoolSettings(["a"], 10**9, speeds=[1]), lambda *_: None) as pool:
-            first, children = pool.agents["a"], psutil.Process().children()
-            next(c for c in children if "coterie.launch.stage_agent" in c.cmdline()).kill()
+            first = pool.agents["a"]
+            psutil.Process(first.pid).suspend()
             with pytest.raises(CallLost):
                 await first.call("agent.measure")
             await pool.wait_for(1)

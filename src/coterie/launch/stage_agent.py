@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import pkgutil
 import sys
-from contextlib import closing
+import time
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -73,16 +73,15 @@ def run_local_agent(name: str, services: Services | None = None) -> None:
 async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
     about = f"{start.offer['pool_id']} {os.getpid()}".encode()
     answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
-    watching = asyncio.create_task(_exit_when_hung(name, worker))
+    worker.watch(partial(_exit_after_hang, name))
     await answerer.run(worker.respond)
-    watching.cancel()
     return answerer.should_rejoin
 
 
-async def _exit_when_hung(name: str, worker: StageWorker) -> None:
-    await worker.wait_until_hung()
-    await asyncio.sleep(LAST_RESPONSES_S)
-    print(f"{name} is leaving because its model hangs.", file=sys.stderr, flush=True)
+def _exit_after_hang(name: str) -> None:
+    time.sleep(LAST_RESPONSES_S)
+    with suppress(OSError):
+        print(f"{name} is leaving because its model hangs.", file=sys.stderr, flush=True)
     os._exit(EXIT_FAILED)  # A normal exit would wait for the thread that hangs.
 
 

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from queue import PriorityQueue
@@ -33,6 +34,7 @@ _LOGGER = logging.getLogger("coterie.stages")
 
 Method = TypeVar("Method", bound=Callable[..., Message | Awaitable[Message | None] | None])
 MIN_SILENCE_S = 300.0  # A command may wait for a slow disk or a stalled download.
+MIN_LOOP_SILENCE_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,7 @@ class StageWorker:
         self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[Any]]] = (
             PriorityQueue()
         )
+        self._is_closed = threading.Event()
         self._arrivals = itertools.count()
         self._thread = ThreadPoolExecutor(
             1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
@@ -73,16 +76,34 @@ class StageWorker:
         thread_id = self._thread.submit(threading.get_ident).result()
         self._watchdog = Watchdog(MIN_SILENCE_S, cpu_clock(thread_id))
 
-    async def wait_until_hung(self) -> None:
-        """Return once a command or a replica's model hangs, which the connection hides."""
-        while not (
-            self._watchdog.is_silent or getattr(self.services.get(REPLICA), "is_hung", False)
-        ):
-            await asyncio.sleep(CHECK_S)
-            self._watchdog.check()
+    def watch(self, on_hang: Callable[[], object]) -> None:
+        """Call `on_hang` from another thread once this agent hangs, which its connection hides."""
+        loop, responded = asyncio.get_running_loop(), threading.Event()
+        # A replica computes a quick model on the event loop, so the loop itself can hang.
+        loop_watchdog = Watchdog(MIN_LOOP_SILENCE_S, cpu_clock(threading.get_ident()))
+
+        def check() -> None:
+            while not (loop_watchdog.is_hung or self._has_hung_service()):
+                if responded.is_set():
+                    responded.clear()
+                    loop_watchdog.begin(1)
+                    with suppress(RuntimeError):  # The loop has just been closed.
+                        loop.call_soon_threadsafe(responded.set)
+                if self._is_closed.wait(CHECK_S):
+                    return
+                loop_watchdog.check()
+                self._watchdog.check()
+            on_hang()
+
+        responded.set()
+        threading.Thread(target=check, name="watchdog", daemon=True).start()
+
+    def _has_hung_service(self) -> bool:
+        return self._watchdog.is_silent or getattr(self.services.get(REPLICA), "is_hung", False)
 
     def close(self) -> None:
         """Drop the waiting commands, and release the services with their weights."""
+        self._is_closed.set()
         self._thread.shutdown(wait=False, cancel_futures=True)
         self.services.clear()
 
