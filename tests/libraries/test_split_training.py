@@ -15,9 +15,10 @@ from typer.testing import CliRunner
 
 from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
-from coterie.config.job import parse_job
+from coterie.config.job import dump_job, parse_job
 from coterie.errors import CoterieError
 from coterie.launch.choose_trainer import launch
+from coterie.launch.result import RunResult
 from coterie.launch.split_choice import is_split
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.memory_limit import own_limit_bytes
@@ -27,8 +28,10 @@ from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
 from coterie.stages.training import compression
 from coterie.training.sharded_state import trained_tensors
+from tests.deploy import test_split_models as deployed
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
 from tests.stages.threads import SLOW, use_threads
+from tests.support.deployments import run_deploy
 from tests.support.refusals import refusal
 
 SCHEDULERS = "torch.optim.lr_scheduler"
@@ -292,3 +295,25 @@ def test_a_killed_process_changes_nothing(root, on_one_device):
     result = train(root, {"stages": 2}, show=show)
     assert result.summary["kills_survived"] == 1
     assert_same_run(result, on_one_device)
+
+
+def test_a_deployment_is_sized_for_a_shard_without_any_weights(root, tmp_path):
+    byte_tokenizer(None).save_pretrained(tmp_path / "7b")
+    transformers.LlamaConfig(dtype="bfloat16").save_pretrained(tmp_path / "7b")
+    job = job_of(root, {"model": str(tmp_path / "7b"), "lora": 2, "stages": 8})
+    (path := tmp_path / "job.yaml").write_text(dump_job(job))
+    assert "--code image" in run_deploy("kubernetes", path, "--out", tmp_path / "out").output
+    objects = deployed.manifests_of(path, tmp_path / "out", "--code=volume:code")
+    model_bytes = 13.5e9
+    assert 1 / 8 < deployed.requested_bytes(objects["Deployment/run-agent"]) / model_bytes < 1 / 2
+    assert deployed.requested_bytes(objects["Job/run-coordinator"]) < model_bytes
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("deploy", [deployed.train_with_kubernetes, deployed.train_with_slurm])
+def test_generated_commands_train_like_one_device(root, on_one_device, tmp_path, deploy):
+    (root / "job.yaml").write_text(dump_job(job_of(root, {"stages": 2})))
+    folder = deploy(root / "job.yaml", tmp_path)
+    *_, summary, _ = StoredEvents(folder / "events.jsonl")
+    assert_same_run(RunResult(folder, 0, summary), on_one_device)

@@ -14,6 +14,7 @@ from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.parent_process import die_with_parent
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
 from coterie.machine.torch_import import import_torch
+from coterie.runs.folder.liveness import clear_mark
 from coterie.runs.folder.run_folder import RunRefused
 
 
@@ -22,6 +23,7 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
     die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # This signal saves the state first.
     signal.signal(signal.SIGINT, _abort)
     os.dup2(2, 1)  # What the user's code prints goes to the coordinator's log.
+    clear_mark()  # After a crash, loading the data again must not count as silence.
     try:
         import_torch()
         inherit_backup_models()
