@@ -7,7 +7,6 @@ from importlib.util import find_spec
 import pytest
 
 from benchmarks.faults.ray_bed import PORT, STORE_BYTES
-from coterie.runs.log.event_log import read
 from tests.support.private_network import private_network
 from tests.support.split_runs import await_event, check_undisturbed, kill_coordinator, write_job
 
@@ -58,6 +57,6 @@ def test_a_loss_changes_no_weight(cluster, tmp_path, lost):
     summary = await_event(run, command, "summary")
     assert summary["shares"].keys() == {node.address for node in nodes}
     assert summary["kills_survived"] == (lost == "node")
-    assert not [event for event in read(run / "events.jsonl") if event["kind"] == "warning"]
+    assert ("The coordinator was killed" in command.output) == (lost == "coordinator")
     print(command.output, head.run("audit", run), sep="\n")
     print(f"The weights differ by at most {check_undisturbed(run, job):.2g}.")

@@ -17,6 +17,7 @@ from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
 from coterie.config.job import dump_job, parse_job
 from coterie.errors import CoterieError
+from coterie.launch import choose_trainer
 from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
 from coterie.launch.split_choice import is_split
@@ -30,7 +31,7 @@ from coterie.stages.training import compression
 from coterie.training.sharded_state import trained_tensors
 from tests.deploy import test_split_models as deployed
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
-from tests.stages.threads import SLOW, use_threads
+from tests.stages.threads import SLOW, coordinate_here, use_threads
 from tests.support.deployments import run_deploy
 from tests.support.refusals import refusal
 
@@ -283,7 +284,8 @@ def test_finetune_never_loads_the_whole_model(root, threads, monkeypatch):
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_killed_process_changes_nothing(root, on_one_device):
+def test_a_killed_process_changes_nothing(root, on_one_device, monkeypatch):
+    monkeypatch.setattr(choose_trainer, "supervise_run", coordinate_here)  # It waits for `show`.
     pids = {}
 
     def show(event):

@@ -191,6 +191,9 @@ class SplitLoop:
         if self.before_crash and resumed is None:
             start.resumed_from, start.resumed_round = "its start", 0
         run.start(start, resumed, self._skipped_warning)
+        if self.before_crash:
+            origin = "its last checkpoint" if resumed else "its start"
+            run.warn(f"The coordinator was killed and restarted. The run continues from {origin}.")
         run.log(events.ModelSignature(**describe_data(self._task.data).model_dump()))
         meta = resumed.meta if resumed else {}
         changed = checkpoint.changed_order_warning(self._order_digest, meta)
