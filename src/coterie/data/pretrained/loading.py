@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,7 +19,8 @@ def load_config(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False, **changes: Any
 ) -> Any:
     """Load the configuration of a model, and override the settings in `changes`."""
-    return _load("AutoConfig", source, revision, trust_remote_code, **changes)
+    with without_warnings("transformers.configuration_utils", "You passed `num_labels"):
+        return _load("AutoConfig", source, revision, trust_remote_code, **changes)
 
 
 def load_tokenizer(
@@ -67,12 +69,26 @@ def _load(
 @contextmanager
 def without_progress_bars() -> Iterator[None]:
     """Hide the progress bars of transformers, which would break into a command's output."""
-    from transformers.utils import logging
+    from transformers.utils import logging as bars
 
-    was_enabled = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
+    was_enabled = bars.is_progress_bar_enabled()
+    bars.disable_progress_bar()
     try:
         yield
     finally:
         if was_enabled:
-            logging.enable_progress_bar()
+            bars.enable_progress_bar()
+
+
+@contextmanager
+def without_warnings(logger: str, *texts: str) -> Iterator[None]:
+    """Hide the messages of a logger that contain one of these texts."""
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return not any(text in str(record.msg) for text in texts)
+
+    logging.getLogger(logger).addFilter(is_shown)
+    try:
+        yield
+    finally:
+        logging.getLogger(logger).removeFilter(is_shown)

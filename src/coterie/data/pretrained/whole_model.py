@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from coterie.data.pretrained.errors import (
     contradiction,
     pretrained_errors,
 )
-from coterie.data.pretrained.loading import load_config, without_progress_bars
+from coterie.data.pretrained.loading import load_config, without_progress_bars, without_warnings
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.machine.torch_device import fork_random_state
 
@@ -68,7 +67,9 @@ def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[An
     """Return a model and the loading report of transformers. The caller must check the weights."""
     options = {"use_safetensors": True, "trust_remote_code": False, **options}
     name = None if "state_dict" in options else str(source)
-    with pretrained_errors(source), without_progress_bars(), _without_report(), fork_random_state():
+    # The caller decides whether a missing weight matters.
+    quiet = without_warnings(_logger.name, "LOAD REPORT", "both are absent")
+    with pretrained_errors(source), without_progress_bars(), quiet, fork_random_state():
         try:
             model, report = model_class.from_pretrained(
                 name, output_loading_info=True, ignore_mismatched_sizes=True, **options
@@ -121,17 +122,3 @@ def _check_embedded_adapter(model: Any, folder: Path, report: dict[str, Any]) ->
         raise adapter_mismatch(folder, f"they differ in {min(differing)}")
     state = {name: each for path in weight_files(folder) for name, each in load_file(path).items()}
     return read_model(type(model), folder, config=model.config, state_dict=state)[1]
-
-
-@contextmanager
-def _without_report() -> Iterator[None]:
-    """Hide the table in which transformers says that missing weights are now random."""
-
-    def is_shown(record: logging.LogRecord) -> bool:
-        return "LOAD REPORT" not in str(record.msg)
-
-    _logger.addFilter(is_shown)
-    try:
-        yield
-    finally:
-        _logger.removeFilter(is_shown)
