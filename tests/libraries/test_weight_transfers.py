@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from coterie.shards.size import model_size
 from safetensors.torch import load_file, save_file
 
 from coterie.agents.files.models import ModelReceiver
@@ -24,7 +25,6 @@ from coterie.serving.stages.generation_weights import GenerationWeights, base_so
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage
-from coterie.shards.size import model_size
 from coterie.stages.generation.stage import GenerationStage
 from coterie.stages.pool import AgentPool, RemoteAgent
 from coterie.stages.training.language_model import SplitLanguageModel
@@ -151,7 +151,9 @@ async def generation_stage(source, link):
 async def prediction_stage(source, link):
     outline, agent = Outline.open(source), link.agent(source)
     weights = MappedWeights.open(source, "best", outline.model.module)
-    await send_layers(outline, weights, agent, list(outline.weight_names))
+    layers = list(outline.weight_names)
+    # A machine that returns is measured again, so its share of the layers may change.
+    await send_layers(outline, weights, agent, layers if math.isinf(link.max_bytes) else layers[1:])
     await load_stage(agent, outline, [], 0)
     check_loaded(source, link.worker.services["predict"].module.state_dict())
 

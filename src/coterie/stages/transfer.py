@@ -6,7 +6,7 @@ The coordinator lists the files in a command, and offers their blocks until that
 from __future__ import annotations
 
 import asyncio
-import json
+import shutil
 import tempfile
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from coterie.data.pretrained import model_cache
 from coterie.machine.atomic_file import replace_file
 from coterie.machine.byte_ranges import ByteRange
-from coterie.runs.checkpoints.safetensors_header import Header, TensorEntry
 from coterie.stages.wire import Message
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.files import block_hash
@@ -31,12 +30,6 @@ if TYPE_CHECKING:
 
 Files = Mapping[str, Sequence[ByteRange]]
 Result = TypeVar("Result")
-
-
-def tensor_file(tensors: Mapping[str, TensorEntry]) -> Files:
-    """Compose a safetensors file. Its name tells the stages of one machine apart."""
-    name = block_hash(json.dumps(sorted(tensors)).encode())[:32]
-    return {f"{name}.safetensors": Header(tensors, {}).ranges()}
 
 
 async def send_files(
@@ -65,20 +58,21 @@ async def receive_temporarily(
 ) -> tempfile.TemporaryDirectory[str]:
     """Return a private folder with the files of `send_files`, for weights that soon change.
 
-    An interrupted transfer stays in the cache, where that of any later version replaces it.
+    An interrupted transfer stays in the cache, until the model's next one reuses or removes it.
     """
     listing = WeightsListing.decode(request.values["files"])
 
     def receive() -> tempfile.TemporaryDirectory[str]:
         models = model_cache.writable_models_folder()
-        folder = models / block_hash(json.dumps([listing.model, *listing.files]).encode())[:32]
+        folder = models / block_hash(listing.model.encode())[:32]
         with model_cache.transfer_lock(folder):
             _download(context, listing, folder)
             # Windows cannot delete weights that a model has mapped into memory.
             private = tempfile.TemporaryDirectory(dir=models, ignore_cleanup_errors=True)
             for path in list(folder.iterdir()):
-                replace_file(path, Path(private.name, path.name))
-            folder.rmdir()
+                if path.name in listing.files or path.name == model_cache.NAME_FILE:
+                    replace_file(path, Path(private.name, path.name))
+            shutil.rmtree(folder)
         return private
 
     return await in_background(receive)

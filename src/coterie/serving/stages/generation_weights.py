@@ -23,7 +23,7 @@ from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.transfer import send_files, tensor_file
+from coterie.stages.transfer import send_files
 from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message
 
@@ -119,7 +119,8 @@ class GenerationWeights:
         if self.adapter is not None:
             # The agent refuses to start if one of its tensors is missing.
             wanted = set(loaded.values["adapter_names"])
-            files = tensor_file({n: t for n, t in self.adapter.tensors.items() if n in wanted})
+            tensors = {n: each for n, each in self.adapter.tensors.items() if n in wanted}
+            files = {"adapter.safetensors": Header(tensors, {}).ranges()}
             name = f"an adapter for {self.model.name}"
             await send_files(agent, "generate.fetch_adapter", name, files)
         return bool((await agent.call("generate.start")).values["splits_prompts"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -25,12 +25,14 @@ from coterie.serving.loading.load import TrainedModel, built_by_user, fitting_we
 from coterie.serving.loading.open import describe_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import TorchModel, name_outputs
+from coterie.stages.transfer import Files
 from coterie.tasks.building.kinds import model_source
 from coterie.tasks.building.table_task import build_model
 from coterie.tasks.datasets.data_signature import INPUT
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.image_models import build_image_model
 from coterie.training.pipeline_stages import split_model
+from coterie.transport.fetch.files import block_hash
 from coterie.world import Layer
 
 NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch
@@ -51,6 +53,11 @@ class MappedWeights:
         by_id = {id(shapes[name]): each for name, each in entries.items()}
         fitting = fitting_weights(module, shapes)
         return cls(stored.version, {name: by_id[id(each)] for name, each in fitting.items()})
+
+    def files(self, names: Iterable[str]) -> Files:
+        """Compose a file for each tensor, so that a transfer resumes although the plan changes."""
+        headers = {block_hash(n.encode())[:32]: Header({n: self.tensors[n]}, {}) for n in names}
+        return {f"{stem}.safetensors": header.ranges() for stem, header in headers.items()}
 
 
 @dataclass(frozen=True)

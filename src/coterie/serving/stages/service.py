@@ -21,7 +21,7 @@ from coterie.serving.stages.planning_loop import Keeper, together
 from coterie.serving.stages.stage import write_order
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed, only_losses
-from coterie.stages.transfer import send_files, tensor_file
+from coterie.stages.transfer import send_files
 from coterie.transport.data.calls import CallLost
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -167,8 +167,8 @@ async def send_layers(
     outline: Outline, weights: MappedWeights, stage: RemoteAgent, layers: Sequence[str]
 ) -> None:
     """Send new weights, while the stage keeps serving with its current ones."""
-    tensors = {n: weights.tensors[n] for layer in layers for n in outline.weight_names[layer]}
-    await send_files(stage, "predict.fetch", outline.model.name, tensor_file(tensors))
+    files = weights.files(name for layer in layers for name in outline.weight_names[layer])
+    await send_files(stage, "predict.fetch", outline.model.name, files)
 
 
 async def load_stage(stage: RemoteAgent, outline: Outline, cuts: Sequence[str], index: int) -> None:

@@ -9,14 +9,13 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
 from torch import Tensor, fx, nn
 
 from coterie.config.job import parse_job
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.machine.torch_device import device_id, device_time_s, free_bytes
-from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.signature import Signature
+from coterie.serving.loading.load import read_weights
 from coterie.serving.loading.source import Source
 from coterie.serving.models.torch_model import name_outputs
 from coterie.serving.stages.outline import (
@@ -84,10 +83,9 @@ class PredictionStage:
         signature, cuts, index = _read_order(order)
         assert self._received is not None
         with self._received as folder:
-            (path,) = Path(folder).glob("*.safetensors")
             for place in (NO_MEMORY, IN_MEMORY):
                 module = cut_model(self._build(place), signature, cuts)[index]
-                module.load_state_dict(_read_weights(path, module), strict=False, assign=True)
+                module.load_state_dict(_copy_weights(folder, module), strict=False, assign=True)
                 if not any(tensor.is_meta for tensor in named_tensors(module).values()):
                     break
         self.module = module.eval().to(self._device)
@@ -105,13 +103,15 @@ class PredictionStage:
             return Message(tensors=dict(name_outputs(self.module(*inputs))))
 
 
-def _read_weights(path: Path, module: nn.Module) -> dict[str, Tensor]:
-    own, weights = module.state_dict(), {}
-    for name in own.keys() & Header.open([path]).tensors.keys():
-        # Mapped pages count as this process's memory until the file is closed.
-        with safe_open(path, framework="pt") as file:
-            weights[name] = file.get_tensor(name).to(own[name].dtype, copy=True)
-    return weights
+def _copy_weights(folder: str, module: nn.Module) -> dict[str, Tensor]:
+    """Read weights in the module's precision. Copies do not keep their files mapped."""
+    own = module.state_dict()
+    return {
+        name: weight.to(own[name].dtype, copy=True)
+        for path in Path(folder).glob("*.safetensors")
+        for name, weight in read_weights(path).items()
+        if name in own
+    }
 
 
 def _build_offered(context: StageContext, device: str) -> nn.Module:
