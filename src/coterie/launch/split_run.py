@@ -21,6 +21,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.stages.pool import AgentPool
 from coterie.stages.training.learner import SplitLearner, Step
@@ -70,7 +71,7 @@ class SplitLoop:
         checkpoint.check_layout(self._task.layout, self._resumed.meta)
         self._record.restore(self._resumed.meta)
         if self.before_crash:  # The run may have reached its goal just before the crash.
-            self._record.metrics = dict(self._resumed.meta.get("metrics") or {})
+            self._record.metrics = numbers_of(self._resumed.meta, "metrics")
         state = ShardedState.open(self._resumed.folder)
         self._schedule.restore(state.trainer)
         return state
