@@ -10,6 +10,7 @@ from coterie.errors import CoterieError, JobError, quoted
 
 Mismatch = tuple[str, Sequence[int], Sequence[int]]  # a name, its stored shape and the expected one
 
+# For exceptions of `huggingface_hub`, by class name: the problem and the remedy.
 _HUB_PROBLEMS = {
     "GatedRepoError": "is gated. Accept its terms on its page on the Hugging Face Hub, and set "
     "HF_TOKEN to an access token of your account.",

@@ -12,8 +12,6 @@ from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.errors import JobError
 
-# For exceptions of `huggingface_hub`, by class name: the problem and the remedy.
-
 
 def load_config(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False, **changes: Any
