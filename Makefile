@@ -77,7 +77,8 @@ $(LIBRARIES)/.stamp: $(READY) constraints-libraries.txt
 RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
-	$(RAY_VENV)/bin/python -m pytest tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs --durations=5
+	sh tests/support/without_network.sh $(RAY_VENV)/bin/python -m pytest \
+		tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs --durations=5
 $(RAY_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(RAY_VENV))
 	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"

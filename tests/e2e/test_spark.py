@@ -66,6 +66,7 @@ def spark(desk: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
     for name in [name for name in os.environ if name.startswith("RAY_")]:
         monkeypatch.delenv(name)
+    (desk.folder / "ray_bootstrap_config.yaml").write_text("{}")  # or Ray looks for a cloud
     monkeypatch.setenv("HOME", str(desk.folder))  # no token of somebody's
     monkeypatch.setenv("RAY_TMPDIR", tempfile.gettempdir())  # short: sockets lie below it
     return conf

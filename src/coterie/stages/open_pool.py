@@ -110,7 +110,6 @@ class _Members:
         admission = Admission(frozenset([settings.keys.join_key.agent_public]))
         self.server = CallServer(admission, self._on_ready, self._on_gone, settings.keys)
         self.pool, self.pool_id = AgentPool(settings.service, on_change), secrets.token_hex(8)
-        self.pool.disconnect = self.server.forget
         self.is_open = asyncio.Event()
         self._checks: dict[str, asyncio.TimerHandle] = {}  # of disconnected local agents
 

@@ -113,8 +113,6 @@ class AgentPool:
         self.agents: dict[str, RemoteAgent] = {}
         self.changed = asyncio.Event()
         self.endpoint = ""  # where other machines join
-        # Removes an agent that is known to be dead, and fails its pending calls.
-        self.disconnect: Callable[[str], object] = self.remove
         self._service, self._on_change = service, on_change
         self._described: dict[str, StageMachine] = {}
         self._reports: dict[str, AgentReport] = {}
