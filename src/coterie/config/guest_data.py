@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from coterie.config.column_spec import Name
 from coterie.config.fields import CallableRef, JobSection
-from coterie.config.table_spec import Name
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError

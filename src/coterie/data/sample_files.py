@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.column_spec import ColumnSpec
 from coterie.config.installed import require_package
-from coterie.config.table_spec import ColumnSpec
 from coterie.config.text_encoding import parse_legacy_text, parse_text
 from coterie.data.arrays import TensorSpec, fit_array
 from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv

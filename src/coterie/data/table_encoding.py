@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.table_spec import ColumnSpec, TableSpec
+from coterie.config.column_spec import ColumnSpec
+from coterie.config.table_spec import TableSpec
 from coterie.data.arrays import TensorSpec, as_objects
 from coterie.data.csv_table import CsvTable, is_missing, is_number, note_lines, readings
 from coterie.errors import JobError

@@ -7,7 +7,7 @@ from typing import Any
 
 import orjson
 
-from coterie.config.table_spec import ColumnSpec
+from coterie.config.column_spec import ColumnSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.table_encoding import unfamiliar_values
 from coterie.serving.models.model import Arrays, ServedModel

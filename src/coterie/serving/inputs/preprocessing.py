@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from coterie.config.table_spec import ColumnSpec
+from coterie.config.column_spec import ColumnSpec
 from coterie.data.arrays import TensorSpec, as_objects
 from coterie.data.images import decode_image
 from coterie.data.table_encoding import RECORD_INPUT, as_record, encode, input_specs
