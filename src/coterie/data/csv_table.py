@@ -12,7 +12,7 @@ import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from coterie.data.cell_numbers import is_missing as is_missing
 from coterie.data.cell_numbers import is_number as is_number
 from coterie.data.cell_numbers import readings as readings
+from coterie.data.column import Column, ColumnRows
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -200,24 +201,39 @@ class CsvTable:
     """The cells of a table, with the names of its columns if it has any."""
 
     names: tuple[str, ...]
-    rows: tuple[Cells, ...]
-    line_numbers: tuple[int, ...]
+    rows: Sequence[Cells]
+    line_numbers: Sequence[int]
     notes: tuple[str, ...] = field(default=(), compare=False)  # warnings for the user
     separator: str = ","
     row_word: str = "line"  # what `line_numbers` count
     decimal: str = ""  # the decimal mark if it is known, and otherwise it is inferred
     is_by_record: bool = False  # whether no cell may change how another row is read
 
+    @functools.cached_property
+    def columns(self) -> tuple[Column, ...]:
+        """The cells by column, which is the fast way to read a large table."""
+        if isinstance(self.rows, ColumnRows):
+            return self.rows.columns
+        width = len(self.rows[0] if self.rows else self.names)
+        return tuple(Column([row[place] for row in self.rows]) for place in range(width))
+
     def select(self, wanted: Sequence[str]) -> CsvTable:
         """Return the named columns in that order, or raise if one is missing or repeated."""
-        places = find_columns(self.names, wanted)
-        rows = tuple(tuple([row[place] for place in places]) for row in self.rows)
-        return replace(self, names=tuple(wanted), rows=rows)
+        columns = [self.columns[place] for place in find_columns(self.names, wanted)]
+        return replace(self, names=tuple(wanted), rows=ColumnRows(columns, len(self.rows)))
+
+    def cells(self, name: str) -> Column:
+        """Return a column whose exact name is known."""
+        return self.columns[self.names.index(name)]
 
     def column(self, name: str) -> list[str]:
-        """Return the cells of a column whose exact name is known."""
-        place = self.names.index(name)
-        return [row[place] for row in self.rows]
+        """Return the cells of a column as a list."""
+        return self.cells(name).tolist()
+
+    def with_cells(self, changed: Mapping[str, Column]) -> CsvTable:
+        """Return the table with some columns replaced."""
+        columns = [changed.get(n, each) for n, each in zip(self.names, self.columns, strict=True)]
+        return replace(self, rows=ColumnRows(columns, len(self.rows)))
 
     def by_record(self, decimal: str = "") -> CsvTable:
         """Return a table that is refused where the reading of a row would depend on other rows."""
@@ -228,44 +244,57 @@ class CsvTable:
             )
         return replace(self, decimal=self.decimal or decimal, is_by_record=True)
 
-    def numbers(self) -> NDArray[np.float64]:
-        """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one."""
-        values = [self._readings[cell] for row in self.rows for cell in row]
-        if (None, None) in values:
-            cell, place = self._locate(values.index((None, None)))
+    def numbers(self, is_gap: Callable[[str], bool] | None = None) -> NDArray[np.float64]:
+        """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one.
+
+        A cell that is not a number becomes NaN if `is_gap` accepts it.
+        """
+        if (invalid := self._first_invalid(is_gap)) is not None:
+            cell, place = self._locate(invalid)
             found = repr(cell) if cell else "an empty cell"
             raise JobError(
                 f"The table has {found:.60} in {place}, where a number is needed. Correct the "
                 "value, or remove its row."
             )
-        mark = self._decimal_mark(values)
-        return np.array([each[mark] for each in values], np.float64).reshape(len(self.rows), -1)
+        mark = 0 if self.decimal else self._decimal_mark()
+        values = [each[mark] for each in self._readings]
+        return np.stack(values, axis=1) if values else np.empty((len(self.rows), 0))
 
-    def number_notes(self) -> list[str]:
+    def number_notes(self, is_gap: Callable[[str], bool] | None = None) -> list[str]:
         """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
-        values = self._readings.values()
-        if self.decimal or self.separator == "," or any(None in each for each in values):
+        if self.decimal or self.separator == "," or self._first_invalid(is_gap) is not None:
             return []
-        doubtful = (cell.strip() for cell, each in self._readings.items() if each[0] != each[1])
-        if (cell := next(doubtful, None)) is None:
+        is_settled = any((np.isnan(a) != np.isnan(b)).any() for a, b in self._readings)
+        if is_settled or (first := self._first(abs(a - b) > 0 for a, b in self._readings)) is None:
             return []
         return [
-            f"Numbers such as {cell} are read with a decimal point. If the point separates "
-            "thousands, save the numbers without it."
+            f"Numbers such as {self._locate(first)[0]} are read with a decimal point. If the point "
+            "separates thousands, save the numbers without it."
         ]
 
-    @functools.cached_property
-    def _readings(self) -> dict[str, tuple[float | None, float | None]]:
-        distinct = dict.fromkeys(cell for row in self.rows for cell in row)
-        if not self.decimal:
-            return {cell: readings(cell) for cell in distinct}
-        values = {cell: readings(cell)[self.decimal == ","] for cell in distinct}
-        return {cell: (value, value) for cell, value in values.items()}
+    @property
+    def _readings(self) -> list[tuple[NDArray[np.float64], ...]]:
+        if self.decimal:
+            return [(column.readings[self.decimal == ","],) * 2 for column in self.columns]
+        return [column.readings for column in self.columns]
 
-    def _decimal_mark(self, values: Sequence[tuple[float | None, float | None]]) -> int:
+    def _first(self, masks: Iterable[NDArray[np.bool_]]) -> int | None:
+        """Return the first cell that the mask of its column selects, counting row by row."""
+        width = len(self.columns)
+        found = (int(mask.argmax()) * width + n for n, mask in enumerate(masks) if mask.any())
+        return min(found, default=None)
+
+    def _first_invalid(self, is_gap: Callable[[str], bool] | None) -> int | None:
+        masks = [np.isnan(point) & np.isnan(comma) for point, comma in self._readings]
+        for column, mask in zip(self.columns, masks, strict=True):
+            if is_gap and len(rows := np.flatnonzero(mask)):
+                mask[rows] = ~column.take(rows).map(is_gap, bool)
+        return self._first(masks)
+
+    def _decimal_mark(self) -> int:
         """Return 0 for a decimal point and 1 for a decimal comma."""
-        needs_point = next((n for n, each in enumerate(values) if each[1] is None), None)
-        needs_comma = next((n for n, each in enumerate(values) if each[0] is None), None)
+        needs_point = self._first(np.isnan(b) & ~np.isnan(a) for a, b in self._readings)
+        needs_comma = self._first(np.isnan(a) & ~np.isnan(b) for a, b in self._readings)
         if needs_point is not None and needs_comma is not None:
             both = [" in ".join(self._locate(n)) for n in (needs_point, needs_comma)]
             raise JobError(
@@ -275,21 +304,21 @@ class CsvTable:
         # Read by record, an ambiguous number gets a decimal point or is refused.
         if needs_point is not None or (needs_comma is not None and not self.is_by_record):
             return int(needs_comma is not None)
-        for number in (
-            n for n, each in enumerate(values) if None not in each and each[0] != each[1]
-        ):
-            cell, place = self._locate(number)
-            if "," in cell or self.separator == ";" or needs_comma is not None:
-                low, high = sorted(each or 0.0 for each in values[number])
-                remedy = (
-                    'Set `decimal: "."` or `decimal: ","` in your data file.'
-                    if self.is_by_record
-                    else "Save the numbers without thousands separators, or with a fourth decimal "
-                    "place."
-                )
-                raise JobError(
-                    f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. {remedy}"
-                )
+        doubts_points = self.separator == ";" or needs_comma is not None
+        # Of the ambiguous cells, those with a comma are larger with a decimal point.
+        masks = (abs(a - b) > 0 if doubts_points else abs(a) > abs(b) for a, b in self._readings)
+        if (ambiguous := self._first(masks)) is not None:
+            cell, place = self._locate(ambiguous)
+            low, high = sorted(each or 0.0 for each in readings(cell))
+            remedy = (
+                'Set `decimal: "."` or `decimal: ","` in your data file.'
+                if self.is_by_record
+                else "Save the numbers without thousands separators, or with a fourth decimal "
+                "place."
+            )
+            raise JobError(
+                f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. {remedy}"
+            )
         return int(needs_comma is not None)
 
     def _locate(self, number: int) -> tuple[str, str]:
