@@ -3,8 +3,8 @@ import pytest
 
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import parse_csv
+from coterie.data.split import choose_held_out
 from coterie.data.table_encoding import (
-    choose_held_out,
     encode_labelled,
     read_columns,
     record_cells,

@@ -15,10 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.data.csv_table import CsvTable, is_number, list_columns
+from coterie.data.split import choose_held_out
 from coterie.data.table_encoding import (
     UNKNOWN,
     category_indices,
-    choose_held_out,
     is_blank,
     lacks_label,
     numbers_with_gaps,

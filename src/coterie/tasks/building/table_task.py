@@ -19,8 +19,8 @@ from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.records import read_records
 from coterie.data.sample_files import reading, warn
+from coterie.data.split import choose_held_out
 from coterie.data.table_encoding import (
-    choose_held_out,
     encode_labelled,
     known_values,
     unknown_categories,
