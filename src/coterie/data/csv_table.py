@@ -23,6 +23,8 @@ from coterie.data.cell_numbers import is_missing as is_missing
 from coterie.data.cell_numbers import is_number as is_number
 from coterie.data.cell_numbers import readings as readings
 from coterie.data.column import Column, ColumnRows
+from coterie.data.progress import progress
+from coterie.data.size_limits import check_record
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -38,6 +40,8 @@ TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
 SKIPPED_AS_TOTAL = " is skipped as a total of the rows above."
+REPEATED_HEADER = "The header is repeated, and is read as a sample"
+READING_ROWS = "Reading the rows"
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
 
 NumberedRow = tuple[int, tuple[str, ...]]  # a line number and the row's cells
@@ -96,15 +100,15 @@ class CsvText:
                 found += [cls([names, *lines[1:]], separator) for separator in SEPARATORS]
         return found
 
-    def preview(self) -> list[Cells]:
+    def preview(self, num_rows: int = NUM_PREVIEW_RECORDS) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
-        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self._is_padded())
+        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self.is_padded())
         filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
-        return list(islice(filled, NUM_PREVIEW_RECORDS))
+        return list(islice(filled, num_rows))
 
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
-        is_padded = self._is_padded()
+        is_padded = self.is_padded()
         reader = csv.reader(
             self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
         )
@@ -135,7 +139,7 @@ class CsvText:
     def _lines_of(self, record: Record) -> Sequence[str]:
         return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
 
-    def _is_padded(self) -> bool:
+    def is_padded(self) -> bool:
         """Check whether a space follows the separators, as in `a, "b, c"`."""
         top = _QUOTED.sub("q", "".join(self.lines[:NUM_PREVIEW_RECORDS]))
         padded = f"{self.separator} "
@@ -375,6 +379,7 @@ def parse_csv(
     wanted: Sequence[str] = (),
     texts: Collection[str] = (),
     classes: Collection[str] = (),
+    is_sheet: bool = False,
 ) -> CsvTable:
     """Return the table in a text, without its title, empty rows and totals.
 
@@ -385,27 +390,60 @@ def parse_csv(
     >>> table.select(["size", "age"]).numbers()
     array([[ 1.5, 31. ]])
     """
-    candidates = CsvText.candidates(text, wanted, has_text=bool(texts))
-    source = max(candidates, key=lambda each: _fitness(each.preview(), wanted))
-    records = list(source.records())
+    source = choose_separator(text, wanted, bool(texts) or is_sheet)
+    if not is_sheet:
+        return _table_of(source, _all_records(source), wanted, texts, classes)
+    source = replace(source, separator=",")
+    rows = [Record(n, n, each.cells) for n, each in enumerate(source.records(), start=1)]
+    return replace(_table_of(source, rows, wanted, texts, classes), decimal=".", row_word="row")
+
+
+def choose_separator(text: str, wanted: Sequence[str], has_text: bool = False) -> CsvText:
+    """Return the text with the separator that fits its first rows best."""
+    candidates = CsvText.candidates(text, wanted, has_text)
+    return max(candidates, key=lambda each: _fitness(each.preview(), wanted))
+
+
+def text_places(names: Sequence[str], texts: Collection[str] = ()) -> set[int]:
+    """Return the positions of the columns whose cells never mark a total."""
+    text_names = {_normalize(name) for name in (TEXT_COLUMN, *texts)}
+    return {place for place, name in enumerate(names) if _normalize(name) in text_names}
+
+
+def _all_records(source: CsvText) -> list[Record]:
+    records: list[Record] = []
+    with progress(READING_ROWS, len(source.lines)) as advance:
+        for record in source.records():
+            records.append(record)
+            if record.last_line > record.line:
+                check_record(sum(map(len, record.cells)), lambda: records[-1].line)
+            advance(record.last_line - record.line + 1)
+    return records
+
+
+def _table_of(
+    source: CsvText,
+    records: Sequence[Record],
+    wanted: Sequence[str],
+    texts: Collection[str],
+    classes: Collection[str],
+) -> CsvTable:
     filled = [record for record in records if not record.is_empty]
     if not filled:
         raise JobError("The file is empty. Check its path.")
-    header, start_line, notes = _find_start(filled, wanted)
+    header, start_line, notes = find_start(filled, wanted)
     names = tuple(cell.strip() for cell in header.cells) if header else ()
     body = [record for record in records if record.line >= start_line]
     width = len(names) or _usual(len(record.cells) for record in body if not record.is_empty)
     kept = [record for record in body if not record.is_empty or (width == 1 and _is_null(record))]
-    text_names = {_normalize(name) for name in (TEXT_COLUMN, *texts)}
-    text_places = {place for place, name in enumerate(names) if _normalize(name) in text_names}
     numbered = [(record.line, record.cells) for record in kept]
-    samples, totals = without_totals(numbered, readings, text_places, classes)
+    samples, totals = without_totals(numbered, readings, text_places(names, texts), classes)
     if not samples:
         raise JobError("The table has no rows below its header. Add the samples.")
-    notes += [*_empty_rows(body, width), *_joined_rows(source, kept), *totals]
+    notes += [*_empty_rows(body, width), *note_joined(source.joined_rows(kept)), *totals]
     notes += _uneven_rows(samples, names)
     repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
-    notes += note_lines("The header is repeated, and is read as a sample", repeats)
+    notes += note_lines(REPEATED_HEADER, repeats)
     rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
     lines = tuple(line for line, _ in samples)
     separator = source.separator if width > 1 and source.separator != " " else ","
@@ -417,20 +455,20 @@ def _fitness(rows: Sequence[Cells], wanted: Sequence[str]) -> tuple[int, float]:
     """Rate a separator by how early it reveals the wanted names, then by rows of equal width."""
     if not rows:
         return 0, 0.0
-    if (named := _find_named_row(rows, wanted)) is not None:
+    if (named := find_named_row(rows, wanted)) is not None:
         widths = [len(row) for row in rows[named:]]
         return MAX_TITLE_ROWS - named, widths.count(widths[0]) / len(widths) + (widths[0] > 1)
     width, count = Counter(len(row) for row in rows).most_common(1)[0]
     return 0, count / len(rows) if width > 1 else 0.0
 
 
-def _find_start(
+def find_start(
     filled: Sequence[Record], wanted: Sequence[str]
 ) -> tuple[Record | None, int, list[str]]:
     """Return the header if there is one, the line where samples start, and warnings."""
     rows = [record.cells for record in filled]
     notes = []
-    place = _find_named_row(rows, wanted)
+    place = find_named_row(rows, wanted)
     if place is None:
         place = _first_whole_row(rows)
         if _counts_columns(rows[place]) and len(rows) > place + 1:
@@ -452,7 +490,8 @@ def _find_start(
     return filled[place], filled[place].last_line + 1, notes
 
 
-def _find_named_row(rows: Sequence[Cells], wanted: Sequence[str]) -> int | None:
+def find_named_row(rows: Sequence[Cells], wanted: Sequence[str]) -> int | None:
+    """Return the first of the top rows that has all wanted names."""
     names = {_normalize(name) for name in wanted}
     top = enumerate(rows[:MAX_TITLE_ROWS] if names else ())
     return next((n for n, row in top if names <= {_normalize(cell) for cell in row}), None)
@@ -496,8 +535,8 @@ def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
     return note_lines(SKIPPED_AS_EMPTY, lines)
 
 
-def _joined_rows(source: CsvText, records: Sequence[Record]) -> list[str]:
-    joined = source.joined_rows(records)
+def note_joined(joined: Sequence[Record]) -> list[str]:
+    """Return a warning about the records that `CsvText.joined_rows` has found."""
     if not joined:
         return []
     spans = join_some([f"{record.line} to {record.last_line}" for record in joined], ", ")
@@ -586,14 +625,8 @@ def without_totals(
         place, label = next(
             ((n, cell.strip()) for n, cell in enumerate(row) if cell.strip()), (0, "")
         )
-        may_be_label = place not in text_columns and len(label) <= MAX_LABEL_CHARS
-        if (
-            may_be_label
-            and len(samples) > 0
-            and num_doubts < MAX_DOUBTS
-            and _LABEL.fullmatch(label)
-            and label.casefold() not in class_names
-        ):
+        may_be_label = place not in text_columns and samples and num_doubts < MAX_DOUBTS
+        if may_be_label and names_total(label, class_names):
             is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(samples[0][1]) > 1
             if is_bare or any(_adds_up(row, samples[at:], read) for at in (group_start, 0)):
                 notes.append(f"Line {number} ({label!r}){SKIPPED_AS_TOTAL}")
@@ -603,6 +636,12 @@ def without_totals(
             num_doubts += 1
         samples.append((number, row))
     return samples, tuple(notes)
+
+
+def names_total(label: str, class_names: Collection[str]) -> bool:
+    """Check whether a cell is a word such as "Total", and is not the name of a class."""
+    is_word = len(label) <= MAX_LABEL_CHARS and bool(_LABEL.fullmatch(label))
+    return is_word and label.casefold() not in class_names
 
 
 def _adds_up(row: Sequence[str], above: Sequence[NumberedRow], read: Readings) -> bool:

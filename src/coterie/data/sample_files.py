@@ -5,8 +5,7 @@ from __future__ import annotations
 import io
 import sys
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,13 +21,15 @@ from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note
 from coterie.data.images import IMAGES, list_images
 from coterie.data.json_samples import JsonSamples, parse_json
 from coterie.data.records import JSON_SUFFIXES, PARQUET, json_cells, read_records
+from coterie.data.sources import Data
+from coterie.data.sources import reading as reading
 from coterie.data.table_encoding import (
     known_values,
     read_columns,
     record_cells,
     unfamiliar_values,
 )
-from coterie.errors import JobError, quoted
+from coterie.errors import JobError
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import join_some, printable
 
@@ -225,19 +226,7 @@ class FileReader:
             )
 
 
-@contextmanager
-def reading(path: Path) -> Iterator[None]:
-    """Name the file in every error that occurs while it is read."""
-    try:
-        yield
-    except JobError as error:
-        raise JobError(f"{path}: {error}") from None
-    except OSError as error:
-        reason = error.strerror or quoted(error)
-        raise JobError(f"Cannot read {path}: {reason}. Check the path.") from None
-
-
-def warn(path: Path, notes: Iterable[str]) -> None:
+def warn(path: Data, notes: Iterable[str]) -> None:
     """Print warnings about a file or folder."""
     for note in notes:
         print(printable(f"{WARNING_PREFIX}{path}: {note}"), file=sys.stderr)
