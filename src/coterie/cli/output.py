@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -161,23 +160,6 @@ def _write_json(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
 def write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
     for line in lines:
         print(printable_lines(line), flush=True)
-
-
-def newest_run(name: str, runs: Path) -> Path:
-    """Return the folder of a job's last run. Runs are named NAME, NAME-2, NAME-3 and so on."""
-    numbered = re.compile(rf"{re.escape(name)}(?:-(\d+))?")
-    found = {
-        int(match[1] or 0): folder
-        for folder in runs.glob(f"{name}*")
-        if (match := numbered.fullmatch(folder.name)) and folder.is_dir()
-    }
-    if not found:
-        raise JobError(
-            f"There is no run named {name} in {runs} to resume. Omit --resume to start a new "
-            "run, or pass a run folder with --resume-from."
-        )
-    saved = [number for number, folder in found.items() if (folder / "checkpoints").exists()]
-    return found[max(saved or found)]
 
 
 def latest_run(runs: Path) -> Path:

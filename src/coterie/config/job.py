@@ -334,6 +334,9 @@ class Job(JobSection):
     """A simulated agent failure, such as `{kill: agent-1, at: 0.35}`."""
     root: str = "."
     """The folder in which modules are looked up, relative to the job file."""
+    job_files: list[str] = Field(default_factory=list)
+    """The files from which a run was started or resumed, relative to the folder of runs. Coterie
+    sets this in the run's copy of the job, so that `--resume` finds the run."""
 
     @model_validator(mode="before")
     @classmethod

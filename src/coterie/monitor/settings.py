@@ -21,7 +21,8 @@ from coterie.runs.log.event_text import mapping_of, texts_of
 Settings = dict[str, str | float]
 
 OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
-NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # They do not affect training.
+# These keys do not affect training.
+NOT_COMPARED = frozenset({"name", "root", "job_files", "listen", "track"})
 
 
 def read_settings(folder: Path) -> Settings:

@@ -16,6 +16,7 @@ from coterie.runs.folder import liveness
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
+    from coterie.runs.folder.job_runs import JobRuns
 
 RETRY_S = 1.0
 
@@ -95,7 +96,7 @@ class RestartOptions:
         bool,
         typer.Option(
             "--continue",
-            help="Make the command safe to restart. It starts the run `runs/NAME`, resumes it "
+            help="Make the command safe to restart. It starts this job's run, resumes it "
             "if it exists, or exits with 0 if it has finished.",
         ),
     ] = False
@@ -107,7 +108,7 @@ class RestartOptions:
         )
 
     def resume_or_exit(
-        self, job: Job, runs: Path, given: Path | None, write_output: WriteOutput
+        self, own: JobRuns, given: Path | None, write_output: WriteOutput
     ) -> Path | None:
         """Return the path to resume from. With `--continue`, exit if the run has finished."""
         from coterie.runs.folder.run_folder import finished_summary, prepare_folder
@@ -118,8 +119,9 @@ class RestartOptions:
             raise JobError(
                 "--continue cannot be combined with --resume or --resume-from. Use one of them."
             )
-        folder = runs / job.name
-        if (summary := finished_summary(folder, job)) is not None:
+        if (folder := own.to_continue()) is None:
+            return None
+        if (summary := finished_summary(folder, own.job)) is not None:
             write_output(
                 None,
                 [

@@ -28,7 +28,7 @@ from coterie.cli.training.train import (
     LearnOptions,
     ResumeFromOption,
     ResumeOption,
-    find_resume_path,
+    choose_run,
     run_job,
 )
 from coterie.errors import JobError
@@ -256,7 +256,7 @@ class Finetuning:
         from coterie.runs.checkpoints.checkpoint import load_resumable
 
         job = options.with_invitation(load_job(path), options.changed_keys)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        job, resume_path = choose_run(job, path, runs, options, write_output, is_generated=True)
         run = cls(job, resume_path, prepared, write_output, {})
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
         if is_split(job, saved):

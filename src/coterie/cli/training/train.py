@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import typer
 
@@ -33,7 +33,6 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
     exit_with_summary,
-    newest_run,
     parse_overrides,
     reject_option,
 )
@@ -53,9 +52,7 @@ if TYPE_CHECKING:
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
 UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
 
-ResumeOption = Annotated[
-    bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
-]
+ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this job.")]
 ResumeFromOption = Annotated[
     Path | None,
     typer.Option(
@@ -269,17 +266,37 @@ def train(
             path, overrides = write_data_job(path, options, overrides, write_output), []
         job = options.with_keys(load_job(path, overrides))
         job = options.with_invitation(job, options.changed_keys)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
-def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
-    """Return the run folder or checkpoint to resume from, or None for a new run."""
-    if resume and resume_from is not None:
+class ResumeOptions(Protocol):
+    @property
+    def resume(self) -> bool: ...
+
+    @property
+    def resume_from(self) -> Path | None: ...
+
+
+def choose_run(
+    job: Job,
+    file: Path,
+    runs: Path,
+    options: ResumeOptions,
+    write_output: WriteOutput,
+    is_generated: bool = False,
+) -> tuple[Job, Path | None]:
+    """Return the job to launch, and the path to resume from, which is None for a new run."""
+    from coterie.runs.folder.job_runs import JobRuns
+
+    if options.resume and options.resume_from is not None:
         raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
-    return newest_run(name, runs) if resume else resume_from
+    own = JobRuns(job, file, runs, is_generated)
+    path = own.to_resume() if options.resume else options.resume_from
+    if isinstance(options, RestartOptions):
+        path = options.resume_or_exit(own, path, write_output)
+    return own.recorded(path), path
 
 
 def run_job(
@@ -425,7 +442,7 @@ def run(
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
         job = options.with_invitation(job, overrides)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
@@ -517,8 +534,7 @@ def up(
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
         job = options.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
@@ -589,8 +605,7 @@ def federate(
     """
     with command_output(as_json) as write_output:
         job = options.with_keys(_load_job(path, options))
-        resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume = options.resume_or_exit(job, runs, resume, write_output)
+        job, resume = choose_run(job, path, runs, options, write_output)
         from coterie.launch.federate import launch_federation
 
         with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:

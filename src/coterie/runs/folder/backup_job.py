@@ -17,6 +17,7 @@ MACHINE_KEYS = {
     "drill",
     "baselines",
     "track",
+    "job_files",
 }
 
 

@@ -1,0 +1,146 @@
+"""Finds the run that belongs to a job, since several jobs may have the same name."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from coterie.config.job import Job, load_job
+from coterie.config.yaml_io import read_mapping
+from coterie.errors import JobError
+
+# These keys decide what is learned, whereas the others decide where and for how long.
+TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "script.args")
+FINETUNE_KEYS = ("task.model", "task.train", "task.lora", "optimizer", "seed")
+ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
+
+
+@dataclass(frozen=True)
+class JobRuns:
+    """The runs of a job that was read from a file or a script."""
+
+    job: Job
+    file: Path
+    runs: Path
+    is_generated: bool = False  # `finetune` writes another file for each change of an option.
+
+    def to_resume(self) -> Path:
+        """Return the job's run, or raise JobError if it has none."""
+        if found := self._own_run():
+            return found
+        if self._stored:
+            raise JobError(
+                f"{self.file} has no run to resume, and {[*self._stored][-1]} belongs "
+                "to another job. Omit --resume to start a new run, or choose a run folder with "
+                "--resume-from."
+            )
+        raise JobError(
+            f"There is no run named {self.job.name} in {self.runs} to resume. Omit --resume to "
+            "start a new run, or pass a run folder with --resume-from."
+        )
+
+    def to_continue(self) -> Path | None:
+        """Return `runs/NAME`, or the job's own run if another job has taken that folder."""
+        folder = self.runs / self.job.name
+        is_usable = not self._is_in_run and self._is_own(self._stored.get(folder))
+        return folder if is_usable else self._own_run()
+
+    def recorded(self, resumed: Path | None) -> Job:
+        """Return the job with the files by which its run will be found."""
+        before = _read_job(resumed / "job.yaml") if resumed else None
+        files = before.job_files if before else []
+        if self._is_in_run:
+            return self.job.model_copy(update={"job_files": files}) if before else self.job
+        return self.job.model_copy(update={"job_files": [*dict.fromkeys([*files, self._name])]})
+
+    @cached_property
+    def _name(self) -> str:
+        # The file may be a link whose target changes, as in a Kubernetes ConfigMap.
+        path = self.file.parent.resolve() / self.file.name
+        with suppress(ValueError):  # Windows has no relative path to another drive.
+            path = Path(os.path.relpath(path, self.runs.resolve()))
+        return path.as_posix()
+
+    @property
+    def _is_in_run(self) -> bool:
+        return self.file.name == "job.yaml" and (self.file.parent / "events.jsonl").is_file()
+
+    @cached_property
+    def _stored(self) -> dict[Path, Job | None]:
+        """The jobs of the folders NAME, NAME-2 and so on, in this order."""
+        numbered = re.compile(rf"{re.escape(self.job.name)}(?:-(\d+))?")
+        found = sorted(
+            (int(match[1] or 0), folder)
+            for folder in self.runs.glob(f"{self.job.name}*")
+            if (match := numbered.fullmatch(folder.name)) and folder.is_dir()
+        )
+        return {folder: _read_job(folder / "job.yaml") for _, folder in found}
+
+    def _own_run(self) -> Path | None:
+        """Return the newest of the job's runs whose settings are closest to it."""
+        if self._is_in_run:
+            return self.file.parent
+
+        def rank(folder: Path) -> tuple[bool, int, bool]:
+            stored = self._stored[folder]
+            distance = _distance(stored, self.job, TRAINING_KEYS) if stored else 0
+            return stored is None, distance, not (folder / "checkpoints").exists()
+
+        own = {folder: job for folder, job in self._stored.items() if self._is_own(job)}
+        named = [f for f, job in own.items() if job and self._name in job.job_files]
+        saved = [folder for folder in named if (folder / "checkpoints").exists()]
+        return min(reversed(named if saved else [*own]), key=rank, default=None)
+
+    def _is_own(self, stored: Job | None) -> bool:
+        if stored is None:
+            return True
+        if stored.name != self.job.name or (stored.script is None) != (self.job.script is None):
+            return False
+        if self.is_generated:
+            return not _distance(stored, self.job, FINETUNE_KEYS)
+        if self._name in stored.job_files:
+            return True
+        if files := [path for name in stored.job_files if (path := self.runs / name).is_file()]:
+            return any(map(self.file.samefile, files))
+        # The run names no file that still exists, so it belongs to the most similar one.
+        distances = {
+            path: _distance(stored, job, ALL_KEYS) for path, job in self._namesakes.items()
+        }
+        own = distances.get(self.file, _distance(stored, self.job, ALL_KEYS))
+        return all(own <= distance for distance in distances.values())
+
+    @cached_property
+    def _namesakes(self) -> dict[Path, Job]:
+        """The job files with the same `name` in the folder of this one."""
+        found = {}
+        for path in self.file.parent.glob("*.y*ml"):
+            with suppress(JobError):
+                if read_mapping(path, "job").get("name") == self.job.name:
+                    found[path] = load_job(path)
+        return found
+
+
+def _read_job(path: Path) -> Job | None:
+    with suppress(JobError):
+        return load_job(path)
+    return None
+
+
+def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
+    """Count the values below these dotted keys in which two jobs differ."""
+    ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
+    starts = tuple(f"{key}." for key in keys)
+    return sum(ours.get(key) != theirs.get(key) for key in ours | theirs if key.startswith(starts))
+
+
+def _flatten(value: Any, prefix: str = "") -> dict[str, Any]:
+    if not isinstance(value, Mapping | list):
+        return {prefix: value}
+    items = value.items() if isinstance(value, Mapping) else enumerate(value)
+    return {k: v for key, item in items for k, v in _flatten(item, f"{prefix}{key}.").items()}
