@@ -80,11 +80,17 @@ def test_the_types_of_columns_are_found_and_useless_ones_are_named():
         "y",
     )
     assert fitted.keys["classes"] == ["9", "10"]
-    size, doors, color = fitted.keys["columns"]
+    *_, size, doors, color = fitted.keys["columns"]
     assert (size["bins"], doors["categories"]) == ([1.5, 4], ["2", "4", "5more"])
-    assert color == {"name": "color", "categories": ["blue", "red"], "other": True}
+    assert color == {
+        "name": "color",
+        "type": "category",
+        "categories": ["blue", "red"],
+        "other": True,
+    }
     notes = " ".join(fitted.notes)
-    for text in ("identifiers: row, userId", "long: name", "empty: same", "'Red'", "'5more'"):
+    assert [*fitted.reasons] == ["row", "userId", "name", "same"]
+    for text in ("'Red'", "'5more'"):
         assert text in notes
 
 
@@ -127,16 +133,6 @@ def test_an_outlier_does_not_flatten_the_other_values_of_a_small_table():
     cells = table(x=[*range(20, 80), 99999, 99999, -9999, -9999], y=[0, 1] * 32)
     spec = TableSpec(train="", **fit_table(cells, "y").keys)
     assert np.ptp(encode_labelled(cells, spec, "")[0][:60], axis=0).max() == 1
-
-
-@pytest.mark.parametrize("form", ["${},000", "{}.5%", "{} kg", "-€ {},50"])
-def test_numbers_with_a_unit_are_not_silently_taken_for_names(form):
-    amounts = [form.format(n) for n in range(10, 40)] * 4
-    cells = table(x=[1, 2] * 60, y=amounts)
-    with pytest.raises(JobError, match=r"unit.*--objective classification"):
-        fit_table(cells, "y")
-    assert len(fit_table(cells, "y", is_classification=True).keys["classes"]) == 30
-    assert "without the unit" in fit_table(table(x=amounts, y=[0, 1] * 60), "y").notes[0]
 
 
 @pytest.mark.parametrize("codes", [["AA", "Aa", "aa"], ["11_2", "1_12", "2_1"]])

@@ -39,7 +39,7 @@ _OUTPUT = {"Output": "dashboard runs json plain help"}
 OPTION_SECTIONS = {
     "train": {
         EVERYDAY: "epochs agents invite resume name set seed",
-        "Tables and images": "label ignore objective model",
+        "Tables and images": "label ignore objective date-order model",
         **_TRAINING,
     },
     "finetune": {
@@ -55,7 +55,10 @@ OPTION_SECTIONS = {
         "This machine": "memory threads root allow",
         "Federated learning": "data yes edge",
     },
-    "init": {EVERYDAY: "kind task set schema", "Tables and images": "label ignore objective model"},
+    "init": {
+        EVERYDAY: "kind task set schema",
+        "Tables and images": "label ignore objective date-order model",
+    },
     "predict": {EVERYDAY: "out id", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field, model_validator
 
@@ -20,17 +20,41 @@ def _as_text(found: object) -> object:
 
 Name = Annotated[str, BeforeValidator(_as_text), Field(min_length=1)]
 Number = Annotated[float, Field(strict=True, allow_inf_nan=False)]
+ColumnType = Literal["number", "category", "date", "time", "text", "ignored"]
+DateOrder = Literal["ymd", "dmy", "mdy"]
+DatePart = Literal["month", "day", "weekday", "hour", "minute"]
+DecimalMark = Literal[".", ","]
+
+DEFAULT_BUCKETS, DEFAULT_TOKENS = 1 << 16, 128
+KEYS_BY_TYPE = {
+    "number": ("bins", "fill", "unit", "decimal"),
+    "category": ("categories", "other", "buckets"),
+    "date": ("order", "parts", "years"),
+    "time": ("parts",),
+    "text": ("buckets", "max_tokens"),
+}
+DEFAULT_PARTS: dict[str, tuple[DatePart, ...]] = {
+    "date": ("month", "weekday", "hour"),
+    "time": ("hour", "minute"),
+}
 
 
 class ColumnSpec(JobSection):
-    """An input column of a table. It has `bins` if it holds numbers, and otherwise `categories`.
+    """A column of a table, with its type, the way it is written, and its encoding.
 
-    >>> ColumnSpec(name="age", bins=[0, 18, 100]).num_features
-    3
+    >>> ColumnSpec(name="age", bins=[0, 18, 100]).kind
+    'number'
     """
 
     name: Name
     """The name of the column in the header."""
+    type: ColumnType | None = None
+    """What the column holds. The default is `number` with `bins`, and `category` with
+    `categories`."""
+    unit: Name | None = None
+    """The currency, percent sign or other unit that may accompany a number."""
+    decimal: DecimalMark | None = None
+    """The decimal mark, which decides what a number such as 1,250 means."""
     bins: Annotated[list[Number], Field(min_length=2)] | None = None
     """The increasing edges of the bins, such as `[0, 100]`. Each bin becomes one input that rises
     from 0 to 1 across it, so a number beyond the edges counts as the nearest edge."""
@@ -40,26 +64,73 @@ class ColumnSpec(JobSection):
     """The values that each get their own input."""
     other: Flag = False
     """Whether the training data may have values that `categories` does not list."""
+    buckets: Annotated[int, Field(strict=True, ge=2, le=1 << 20)] | None = None
+    """The number of embeddings into which words, or categories that are not listed, are hashed.
+    The default is 65,536 for a text, and for a category without `categories`."""
+    max_tokens: Annotated[int, Field(strict=True, ge=4, le=8192)] | None = None
+    """The number of distinct words, or of a pretrained model's tokens, after which a text is
+    truncated. The default is 128."""
+    order: DateOrder | None = None
+    """The order of day, month and year. Dates such as 2024-01-31 and 31 Jan 2024 are accepted with
+    any order."""
+    parts: list[DatePart] | None = None
+    """The parts that are one-hot encoded. The default is the month, weekday and hour of a date,
+    and the hour and minute of a time."""
+    years: Annotated[list[Number], Field(min_length=2)] | None = None
+    """The edges of the bins for a date's trend, such as `[2023, 2023.5, 2024]`."""
 
     @property
-    def num_features(self) -> int:
-        """The number of model inputs, including the one that marks a missing value."""
-        return len(self.bins) if self.bins else len(self.categories or ()) + 1
+    def kind(self) -> ColumnType:
+        """The column's type, whether it is declared or implied."""
+        return self.type or ("number" if self.bins else "category")
+
+    @property
+    def num_buckets(self) -> int:
+        """The number of embeddings, which is 0 if nothing is hashed."""
+        needs_buckets = self.kind in ("text", "category") and not self.categories
+        return self.buckets or (DEFAULT_BUCKETS if needs_buckets else 0)
+
+    @property
+    def date_parts(self) -> Sequence[DatePart]:
+        """The parts of a date or time that the model reads."""
+        return DEFAULT_PARTS.get(self.kind, ()) if self.parts is None else self.parts
 
     @model_validator(mode="after")
     def _check_type(self) -> ColumnSpec:
-        if (self.bins is None) == (self.categories is None):
+        if self.type == "ignored":
+            return self
+        if self.type is None and (self.bins is None) == (self.categories is None):
             raise JobError(
                 f"The column {self.name} needs either `bins`, such as [0, 100], or `categories`, "
-                "such as [red, green]. Give it one of the two."
+                "such as [red, green]. Give it one of the two, or a `type` such as text."
             )
-        if self.other if self.bins else self.fill is not None:
-            key, needed = ("other", "categories") if self.bins else ("fill", "bins")
-            raise JobError(f"`{key}` needs `{needed}`. Remove it from the column {self.name}.")
-        if any(low >= high for low, high in pairwise(self.bins or ())):
-            raise JobError(f"The `bins` of {self.name} must increase. Sort them, without repeats.")
+        for kind, keys in KEYS_BY_TYPE.items():
+            for key in (key for key in keys if key not in KEYS_BY_TYPE[self.kind]):
+                if getattr(self, key) != ColumnSpec.model_fields[key].default:
+                    raise JobError(
+                        f"`{key}` needs `type: {kind}`. Remove it from the column {self.name}."
+                    )
+        return self._check_encoding()
+
+    def _check_encoding(self) -> ColumnSpec:
+        if self.kind == "number" and not self.bins:
+            raise JobError(f"The column {self.name} has no `bins`. Add them, such as [0, 100].")
+        if self.parts == [] and not self.years:
+            raise JobError(f"The column {self.name} has no `parts`. Add one, such as hour.")
+        if self.kind == "time" and set(self.date_parts) - {"hour", "minute"}:
+            raise JobError(f"A time has only an hour and a minute. Correct `parts` of {self.name}.")
+        for key in ("bins", "years"):
+            if any(low >= high for low, high in pairwise(getattr(self, key) or ())):
+                raise JobError(
+                    f"The `{key}` of {self.name} must increase. Sort them, without repeats."
+                )
         check_unique(self.categories or (), f"the `categories` of {self.name}")
         return self
+
+
+def is_compact(columns: Iterable[ColumnSpec]) -> bool:
+    """Check whether the model reads codes. Without any `type`, it reads the expanded features."""
+    return any(column.type or column.buckets for column in columns)
 
 
 def check_unique(names: Iterable[str], where: str) -> None:

@@ -360,6 +360,13 @@ _FEDERATIONS = _group(
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
     Restriction(
+        "task.pretrained",
+        "`task.pretrained`",
+        "Guests are not sent a pretrained model's tokenizer and configuration.",
+        "Remove it to train word embeddings from scratch.",
+        applies=lambda job: _task_kind(job) == "table" and getattr(job.task, "pretrained", None),
+    ),
+    Restriction(
         "share_data",
         "`share_data`",
         "Samples never leave the machine that has them.",

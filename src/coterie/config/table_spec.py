@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from coterie.config.column_spec import ColumnSpec, Name, Number, check_unique
+from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
 from coterie.config.fields import CallableRef, JobSection, Positive
 from coterie.errors import JobError
 
@@ -35,12 +35,19 @@ class TableSpec(JobSection):
     classes: Annotated[list[Name], Field(min_length=2)] | None = None
     """The values of the label, in the order of the model's outputs. Without them, the label is a
     number."""
+    label_unit: Name | None = None
+    """The currency, percent sign or other unit that may accompany a numeric label."""
+    label_decimal: DecimalMark | None = None
+    """The decimal mark of a numeric label."""
     label_mean: Number = 0.0
     """The mean of a numeric label, which is added to the network's output."""
     label_std: Positive = 1.0
     """The standard deviation of a numeric label, by which the network's output is multiplied."""
     columns: Annotated[list[ColumnSpec], Field(min_length=1)]
-    """The input columns. Other columns of the file are ignored."""
+    """The schema of the columns. Other columns of the file are ignored."""
+    pretrained: Name | None = None
+    """The Hub ID or folder of an encoder, such as BERT, that is fine-tuned on the text columns. By
+    default, word embeddings are trained from scratch."""
     model: CallableRef = CallableRef(call="coterie.tasks.tabular:network")
     """A function of `(num_inputs, num_outputs)` that returns a `torch.nn.Module`. The default is a
     multilayer perceptron with the arguments `width`, `depth` and `dropout`."""
@@ -50,9 +57,22 @@ class TableSpec(JobSection):
         return ("accuracy", "balanced_accuracy") if self.classes else ("r2", "negative_rmse")
 
     @property
+    def inputs(self) -> list[ColumnSpec]:
+        """The columns that are not ignored."""
+        return [column for column in self.columns if column.kind != "ignored"]
+
+    @property
     def column_names(self) -> tuple[str, ...]:
         """The names of the input columns."""
-        return tuple(column.name for column in self.columns)
+        return tuple(column.name for column in self.inputs)
+
+    @model_validator(mode="after")
+    def _check_inputs(self) -> TableSpec:
+        if not self.inputs:
+            raise JobError("All `columns` are ignored. Give one of them another `type`.")
+        if self.pretrained and all(column.kind != "text" for column in self.columns):
+            raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
+        return self
 
     @model_validator(mode="after")
     def _check_names(self) -> TableSpec:

@@ -19,11 +19,11 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.arrays import convert_numbers
+from coterie.data.column_cells import spelling
 from coterie.data.csv_table import CsvTable, parse_csv
 from coterie.data.images import convert_image, decode_image, list_images
 from coterie.data.records import PARQUET, parquet_cells, read_parquet
 from coterie.data.sample_files import reading, warn
-from coterie.data.table_encoding import spelling
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_internals import view_base
 from coterie.runs.log.event_text import join_some

@@ -7,78 +7,36 @@ Shape suffixes: S is the number of samples, C of columns, F of features, and K o
 
 from __future__ import annotations
 
-import unicodedata
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.column_spec import ColumnSpec
+from coterie.config.column_spec import ColumnSpec, is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.arrays import TensorSpec, as_objects
-from coterie.data.csv_table import CsvTable, is_missing, is_number, note_lines, readings
+from coterie.data.column_cells import (
+    MISSING,
+    UNKNOWN,
+    category_indices,
+    is_blank,
+    lacks_label,
+    locate,
+)
+from coterie.data.column_dates import read_dates, read_times
+from coterie.data.column_numbers import Notation, numbers_with_gaps, read_numbers
+from coterie.data.csv_table import CsvTable, is_number, note_lines, readings
+from coterie.data.dates import as_years
+from coterie.data.table_codes import encode_compact
+from coterie.data.text_tokens import Tokenize
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
-Columns = Mapping[str, NDArray[Any]]  # numbers with NaN for missing values, or texts
-MISSING, UNKNOWN = -1, -2  # in place of the index of a category
-# These mark missing inputs, but as labels they are more often classes.
-CLASS_WORDS = ("none", "-")
+Columns = Mapping[str, Any]  # numbers with NaN for missing values, or cells
 RECORD_INPUT = "cells"
 RANGE_MARGIN = 0.1  # New data often exceeds the range of the bins by less than this fraction of it.
-
-
-def spelling(name: str) -> str:
-    """Return a form of a name that ignores case, spacing and the format of numbers.
-
-    >>> spelling(" New  York"), spelling("7,0")
-    ('new york', '7.0')
-    """
-    with suppress(ValueError):
-        # Longer codes would collide, and so would 1_12 and 11_2, which Python reads as 112.
-        if "_" not in name and abs(number := float(name.replace(",", "."))) < 2**53:
-            return repr(number)
-    return unicodedata.normalize("NFKC", " ".join(name.split()).casefold())
-
-
-def is_blank(cell: str) -> bool:
-    """Check whether a cell is empty or holds a marker for a missing value."""
-    return not cell.strip() or (is_missing(cell) and "inf" not in cell.lower())
-
-
-def lacks_label(cell: str) -> bool:
-    """Check whether a cell that should hold a class is missing."""
-    return is_blank(cell) and cell.strip().lower() not in CLASS_WORDS
-
-
-@lru_cache(maxsize=4096)
-def _index_of(categories: tuple[str, ...]) -> Callable[[str], int | None]:
-    exact = {name: index for index, name in enumerate(categories)}
-    counts = Counter(map(spelling, categories))
-    similar = {key: n for name, n in exact.items() if counts[key := spelling(name)] == 1}
-    return lambda cell: (
-        exact[name] if (name := cell.strip()) in exact else similar.get(spelling(cell))
-    )
-
-
-def category_indices(
-    cells: Sequence[str], categories: Sequence[str], is_absent: Callable[[str], bool] = is_blank
-) -> NDArray[np.int64]:
-    """Return the index of each cell's category, or else `MISSING` or `UNKNOWN`.
-
-    >>> category_indices(["B", "?", "c", "None"], ["a", "b", "none"])
-    array([ 1, -1, -2,  2])
-    """
-    index_of, indices = _index_of(tuple(categories)), {}
-    for cell in set(cells):
-        index = index_of(cell)
-        indices[cell] = index if index is not None else MISSING if is_absent(cell) else UNKNOWN
-    return np.array([indices[cell] for cell in cells], np.int64)
 
 
 def map_cells(cells: Sequence[str], mapping: Mapping[str, str | None]) -> list[str]:
@@ -99,20 +57,6 @@ def map_values(table: CsvTable, mappings: Mapping[str, Mapping[str, str | None]]
     return replace(table, rows=tuple(zip(*columns, strict=True)))
 
 
-def numbers_with_gaps(table: CsvTable, names: Sequence[str]) -> tuple[Columns, list[str]]:
-    """Return the named columns as numbers with NaN for missing values, and warnings."""
-    if not names:
-        return {}, []
-    table = table.select(names)
-    blanks = set(filter(is_blank, {cell for row in table.rows for cell in row}))
-    is_gap_SC = np.array([[cell in blanks for cell in row] for row in table.rows])
-    if blanks:
-        rows = tuple(tuple(["0" if cell in blanks else cell for cell in r]) for r in table.rows)
-        table = replace(table, rows=rows)
-    numbers_SC = np.where(is_gap_SC, np.nan, table.numbers())
-    return dict(zip(names, numbers_SC.T, strict=True)), table.number_notes()
-
-
 def input_specs(columns: Iterable[ColumnSpec]) -> tuple[TensorSpec, ...]:
     """Describe the raw inputs of a table's model, with one input for each column."""
     return tuple(
@@ -126,22 +70,49 @@ def known_values(columns: Iterable[ColumnSpec], classes: Sequence[str] | None = 
     return [*(name for column in columns for name in column.categories or ()), *(classes or ())]
 
 
+def read_values(
+    table: CsvTable, columns: Sequence[ColumnSpec], label: Mapping[str, Notation] | None = None
+) -> tuple[dict[str, Any], list[str]]:
+    """Return each column's numbers, seconds or cells, and warnings, or raise JobError."""
+    notations = {c.name: Notation(c.unit, c.decimal) for c in columns if c.bins}
+    numbers, notes = read_numbers(table, {**notations, **(label or {})})
+    return {**numbers, **{c.name: _read_cells(table, c) for c in columns if not c.bins}}, notes
+
+
+def _read_cells(table: CsvTable, column: ColumnSpec) -> Any:
+    if column.kind == "date":
+        return read_dates(table, column.name, column.order)
+    return read_times(table, column.name) if column.kind == "time" else table.cells(column.name)
+
+
 def read_columns(
-    table: CsvTable, columns: Sequence[ColumnSpec], numeric_label: str = ""
+    table: CsvTable, columns: Sequence[ColumnSpec]
 ) -> tuple[dict[str, NDArray[Any]], list[str]]:
-    """Return the raw input for each column and warnings, or raise JobError for a wrong number."""
-    numeric = [*(column.name for column in columns if column.bins), *filter(None, [numeric_label])]
-    numbers, notes = numbers_with_gaps(table, numeric)
-    texts = {c.name: as_objects(table.column(c.name)) for c in columns if c.categories}
-    found = {**numbers, **texts}
-    return {name: found[name] for name in table.names if name in found}, notes
+    """Return the inputs that `input_specs` describes, and warnings, or raise JobError."""
+    values, notes = read_values(table, columns)
+    values |= {c.name: as_objects(table.column(c.name)) for c in columns if not c.bins}
+    return {name: values[name] for name in table.names if name in values}, notes
+
+
+def request_table(
+    inputs: Columns, columns: Sequence[ColumnSpec], as_text: Callable[[Any], str]
+) -> CsvTable:
+    """Return the inputs of a request that are not numbers as a table."""
+    names = tuple(column.name for column in columns if not column.bins)
+    rows = tuple(zip(*(map(as_text, inputs[name]) for name in names), strict=True))
+    return CsvTable(names, rows, range(1, len(inputs[columns[0].name]) + 1), row_word="record")
+
+
+def request_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> Columns:
+    """Return the numbers of `raw`, with the seconds and cells of the other columns of `table`."""
+    return {c.name: raw[c.name] if c.bins else _read_cells(table, c) for c in columns}
 
 
 def unknown_categories(table: CsvTable, columns: Iterable[ColumnSpec]) -> list[str]:
     """Describe the undeclared values of each column that does not expect any."""
     found = []
-    for column in (each for each in columns if each.categories and not each.other):
-        cells, categories = table.column(column.name), column.categories or ()
+    for column in (c for c in columns if c.categories and not c.other and not c.buckets):
+        cells, categories = table.cells(column.name), column.categories or ()
         if len(rows := np.flatnonzero(category_indices(cells, categories) == UNKNOWN)):
             found.append(_not_listed(table, column.name, rows, "categories", categories))
     return found
@@ -151,10 +122,10 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
     """Warn about the categories of `table` and the numbers of `raw` that the encoding loses."""
     unknown = unknown_categories(table, columns)
     notes = [f"{text} The model reads other values as none of these." for text in unknown]
-    return [*notes, *_clipped_numbers(table, raw, columns)]
+    return [*notes, *_clipped_values(table, request_values(table, raw, columns), columns)]
 
 
-def _clipped_numbers(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+def _clipped_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
     notes = []
     for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
         values_S, margin = raw[name], RANGE_MARGIN * (high - low)
@@ -163,6 +134,13 @@ def _clipped_numbers(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec
                 f"The column {name} has {values_S[rows[0]]:.12g} in {table.row_word} "
                 f"{table.line_numbers[rows[0]]}, but its bins range from {low:.12g} to "
                 f"{high:.12g}. The model reads numbers outside this range as its nearest edge."
+            )
+    for name, (low, *_, high) in ((each.name, each.years) for each in columns if each.years):
+        values_S, margin = as_years(raw[name]), high - low  # Somewhat later dates are expected.
+        if len(rows := np.flatnonzero((values_S < low - margin) | (values_S > high + margin))):
+            notes.append(
+                f"The column {name} has {locate(table, name, rows[0])}, which is far from the "
+                "dates of the training data. The model does not extrapolate their trend."
             )
     return notes
 
@@ -178,8 +156,17 @@ def _not_listed(
     )
 
 
-def encode(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
-    """Return the model's inputs. The last feature of each column marks a missing value.
+def encode(
+    values: Columns, columns: Sequence[ColumnSpec], tokenize: Tokenize | None = None
+) -> NDArray[np.float32]:
+    """Return the model's inputs for the result of `read_values`."""
+    if is_compact(columns):
+        return encode_compact(values, columns, tokenize)
+    return _encode_untyped(values, columns)
+
+
+def _encode_untyped(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
+    """Return the features of a job without types. Each column's last one marks a missing value.
 
     Numbers get the piecewise linear encoding of Gorishniy et al. 2022, On Embeddings for Numerical
     Features in Tabular Deep Learning. Categories are one-hot, and an unknown one is all zeros.
@@ -198,27 +185,32 @@ def encode(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
             values_S = np.where(is_missing_S, fill, values_S).clip(edges[0], edges[-1])
             features_SK = ((values_S[:, None] - edges[:-1]) / np.diff(edges)).clip(0, 1)
         else:
-            indices_S = category_indices([*raw[column.name]], column.categories or ())
+            indices_S = category_indices(raw[column.name], column.categories or ())
             is_missing_S = indices_S == MISSING
-            features_SK = indices_S[:, None] == np.arange(column.num_features - 1)
+            features_SK = indices_S[:, None] == np.arange(len(column.categories or ()))
         parts += [features_SK.astype(np.float32), is_missing_S[:, None]]
     return np.concatenate(parts, axis=1, dtype=np.float32)
 
 
 def encode_labelled(
-    table: CsvTable, spec: TableSpec, remedy: str, checks_range: bool = False
+    table: CsvTable,
+    spec: TableSpec,
+    remedy: str,
+    checks_range: bool = False,
+    tokenize: Tokenize | None = None,
 ) -> tuple[NDArray[np.float32], NDArray[Any], list[str]]:
     """Return the inputs and targets of the rows that have a label, and warnings.
 
     `remedy` ends the error for a label that is not one of the classes. With `checks_range`, there
     is a warning for numbers far outside the bins.
     """
-    raw, notes = read_columns(table, spec.columns, "" if spec.classes else spec.label)
+    label = {} if spec.classes else {spec.label: Notation(spec.label_unit, spec.label_decimal)}
+    raw, notes = read_values(table, spec.inputs, label)
     if checks_range:
-        notes += _clipped_numbers(table, raw, spec.columns)
+        notes += _clipped_values(table, raw, spec.inputs)
     targets_S: NDArray[Any]
     if spec.classes:
-        targets_S = category_indices(table.column(spec.label), spec.classes, lacks_label)
+        targets_S = category_indices(table.cells(spec.label), spec.classes, lacks_label)
         if len(rows := np.flatnonzero(targets_S == UNKNOWN)):
             problem = _not_listed(table, spec.label, rows, "classes", spec.classes)
             raise JobError(f"{problem} {remedy}")
@@ -231,7 +223,8 @@ def encode_labelled(
     skipped = [table.line_numbers[row] for row in np.flatnonzero(~has_label_S)]
     text = f"Skipped {len(skipped):,} of {len(table.rows):,} rows because {spec.label} is missing"
     notes += note_lines(text, skipped, table.row_word)
-    return encode(raw, spec.columns)[has_label_S], targets_S[has_label_S], notes
+    inputs_SF = encode(raw, spec.inputs, tokenize)
+    return inputs_SF[has_label_S] if skipped else inputs_SF, targets_S[has_label_S], notes
 
 
 def record_cells(table: CsvTable, needs_text: bool = False) -> tuple[NDArray[Any], list[str]]:

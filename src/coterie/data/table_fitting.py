@@ -7,23 +7,28 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.csv_table import CsvTable, is_number, list_columns
-from coterie.data.split import choose_held_out
-from coterie.data.table_encoding import (
+from coterie.data.column import Column
+from coterie.data.column_cells import (
     UNKNOWN,
     category_indices,
+    count_cells,
     is_blank,
     lacks_label,
-    numbers_with_gaps,
+    sample_cells,
     spelling,
 )
+from coterie.data.column_types import CONSTANT, IDENTIFIER, TypedColumn, ignored, infer_types
+from coterie.data.csv_table import CsvTable
+from coterie.data.dates import DAY_S, as_years, date_part
+from coterie.data.split import choose_held_out
+from coterie.data.text_tokens import split_words
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
@@ -34,10 +39,12 @@ MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the jo
 MAX_COLUMNS = 4000
 MAX_CLASSES, MAX_NUMERIC_CLASSES = 1000, 20
 MAX_CATEGORY_CHARS = 100
-MAX_WRONG_SHARE = 0.1  # Up to this share of words among numbers are taken for mistakes.
 OUTLIER_IQRS = 3  # An outlier lies this many interquartile ranges beyond the nearer quartile.
-CONSTANT = "they are constant or empty"
-_AMOUNT = re.compile(r"-?([$€£¥₹])?\s?-?\d[\d.,\s]*([%$€£¥₹°]|\s[^\W\d]{1,6})?")
+MIN_TOKENS, MAX_TOKENS = 32, 512
+BUCKETS_PER_VALUE, MIN_BUCKETS, MAX_BUCKETS = 8, 1 << 10, 1 << 16
+# A part of a date is used only if the training data covers its cycle.
+MIN_SPAN_DAYS = {"month": 330, "day": 90, "weekday": 6, "hour": 0, "minute": 0}
+MAX_MINUTES = 12  # More distinct minutes than in a timetable are noise.
 _ID_NAME = re.compile(r"(?i:(.*[\W_])?(id|index)|__index_level_\d+__|unnamed: 0)|.*[a-z](Id|ID)")
 
 
@@ -49,77 +56,54 @@ class FittedTable:
     num_train: int
     num_test: int
     notes: list[str]
+    reasons: dict[str, str]  # why each ignored column is ignored
 
 
-def fit_table(table: CsvTable, label: str, is_classification: bool | None = None) -> FittedTable:
+def fit_table(
+    table: CsvTable,
+    label: str,
+    is_classification: bool | None = None,
+    date_order: str | None = None,
+) -> FittedTable:
     """Choose the type of each column, and fit its encoding without the held-out rows."""
     if len(table.names) > MAX_COLUMNS:
         raise JobError(
             f"The table has {len(table.names):,} columns, and the limit is {MAX_COLUMNS:,}. "
             "Remove some, or write your own dataset: coterie init"
         )
-    notes: list[str] = []
-    may_be_numeric = [name for name in table.names if name != label or not is_classification]
-    numeric = [name for name in may_be_numeric if _is_numeric(table, name, name == label, notes)]
-    if is_classification is False and label not in numeric:
-        numbers_with_gaps(table, [label])  # This raises the error for the first word.
-        raise JobError(f"The column {label} has no values, so it cannot be learned. Check --label.")
-    numbers, _ = numbers_with_gaps(table, numeric)
-    if is_classification is None:
-        is_classification = label not in numbers or _are_classes(numbers[label])
-    if is_classification:
-        classes = _fit_classes(table.column(label), label, notes)
-        targets_S = category_indices(table.column(label), classes, lacks_label)
-        rows_S = np.flatnonzero(targets_S >= 0)
-    else:
-        targets_S = numbers[label]
-        rows_S = np.flatnonzero(~np.isnan(targets_S))
+    inputs, notes = infer_types(table, label, is_classification, date_order)
+    target = inputs.pop(label)
+    for name, column in inputs.items():
+        is_plain = column.keys["type"] == "number" and "unit" not in column.keys
+        if is_plain and _is_identifier(name, column.values):
+            inputs[name] = ignored(IDENTIFIER)
+    keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
     train_S = rows_S[~choose_held_out(targets_S[rows_S], HOLDOUT)]
-    keys = {"classes": classes} if is_classification else _fit_label(targets_S[train_S], label)
-    inputs = {name: numbers.get(name) for name in table.names if name != label}
-    columns = _fit_columns(table, inputs, train_S, notes)
+    if "classes" not in keys:
+        keys |= _fit_label(targets_S[train_S], label)
+    columns, reasons = _fit_columns(inputs, train_S, notes)
     keys = {"label": label, **keys, "columns": columns}
-    return FittedTable(keys, len(train_S), len(rows_S) - len(train_S), notes)
+    return FittedTable(keys, len(train_S), len(rows_S) - len(train_S), notes, reasons)
 
 
-def _is_numeric(table: CsvTable, name: str, is_label: bool, notes: list[str]) -> bool:
-    """Check whether a column holds numbers, or raise JobError if it has a few words among many."""
-    counts = Counter(table.column(name))
-    is_absent = lacks_label if is_label and len(counts) <= MAX_NUMERIC_CLASSES else is_blank
-    values = [cell for cell in counts if not is_absent(cell)]
-    words = [cell for cell in values if not is_number(cell)]
-    num_cells, num_words = (sum(counts[cell] for cell in each) for each in (values, words))
-    if len(words) > MAX_NUMERIC_CLASSES and all(map(_has_unit, words)):
-        problem = f"The column {name} has numbers with a unit, such as {words[0].strip()!r:.40}."
-        if is_label:
-            raise JobError(
-                f"{problem} Save them without the unit, or pass --objective classification if "
-                "they are classes."
-            )
-        notes.append(f"{problem} They are read as text, unless you save them without the unit.")
-        return False
-    if not words or 2 * num_words >= num_cells:
-        return bool(values) and not words
-    line = table.line_numbers[table.column(name).index(words[0])]
-    found = f"{words[0].strip()!r:.60} in {table.row_word} {line}"
-    has_many_numbers = len(values) - len(words) > MAX_NUMERIC_CLASSES
-    if num_words == 1 or (has_many_numbers and num_words <= MAX_WRONG_SHARE * num_cells):
-        raise JobError(
-            f"The column {name} holds numbers, but has {found}. Correct the value or leave the "
-            "cell empty" + ("." if is_label else ", or leave the column out with --ignore.")
-        )
-    notes.append(f"The column {name} is read as text, because it has values such as {found}.")
-    return False
-
-
-def _has_unit(cell: str) -> bool:
-    """Check whether a cell is a number with a currency or another unit.
-
-    >>> [_has_unit(cell) for cell in ("$1,200", "3.5 kg", "31.12.2020", "12B")]
-    [True, True, False, False]
-    """
-    match = _AMOUNT.fullmatch(cell.strip())
-    return bool(match and (match[1] or match[2]))
+def _read_label(
+    table: CsvTable,
+    label: str,
+    target: TypedColumn,
+    is_classification: bool | None,
+    notes: list[str],
+) -> tuple[dict[str, Any], NDArray[Any], NDArray[Any]]:
+    """Return the label's classes or notation, the targets, and the rows that have one."""
+    if is_classification is None:
+        is_classification = target.keys["type"] != "number" or _are_classes(target.values)
+    if is_classification:
+        classes = _fit_classes(table.cells(label), label, notes)
+        targets_S = category_indices(table.cells(label), classes, lacks_label)
+        return {"classes": classes}, targets_S, np.flatnonzero(targets_S >= 0)
+    if not len(rows_S := np.flatnonzero(~np.isnan(target.values))):
+        raise JobError(f"The column {label} has no values, so it cannot be learned. Check --label.")
+    keys = {f"label_{key}": value for key, value in target.keys.items() if key != "type"}
+    return keys, target.values, rows_S
 
 
 def _are_classes(values_S: NDArray[Any]) -> bool:
@@ -130,36 +114,36 @@ def _are_classes(values_S: NDArray[Any]) -> bool:
     return is_few and bool((values_S == values_S.round()).all())
 
 
-def _main_spellings(cells: Iterable[str], name: str, notes: list[str]) -> dict[str, str]:
-    """Map each cell to the most frequent of the spellings that mean the same."""
-    counts, main = Counter(cells), dict[str, str]()
+def _merge_spellings(counts: Counter[str], name: str, notes: list[str]) -> Counter[str]:
+    """Count each cell under the most frequent of the spellings that mean the same."""
+    main, totals = dict[str, str](), Counter[str]()
     found = {
         cell: main.setdefault(spelling(cell), cell.strip()) for cell, _ in counts.most_common()
     }
     if len(main) == 1:  # The spelling is all that differs, as in the genotypes AA, Aa and aa.
-        return {cell: cell.strip() for cell in counts}
+        found = {cell: cell.strip() for cell in counts}
     if merged := [cell for cell, other in found.items() if cell.strip() != other]:
         notes.append(
             f"Values of {name} that differ only in case or format count as one, such as "
             f"{merged[0].strip()!r:.40} and {found[merged[0]]!r:.40}. To keep them apart, "
             "list both in the job file."
         )
-    return found
+    for cell, num in counts.items():
+        totals[found[cell]] += num
+    return totals
 
 
-def _fit_classes(cells: Sequence[str], label: str, notes: list[str]) -> list[str]:
-    labels = [cell for cell in cells if not lacks_label(cell)]
-    main = _main_spellings(labels, label, notes)
-    counts = Counter(main[cell] for cell in labels)
+def _fit_classes(cells: Column, label: str, notes: list[str]) -> list[str]:
+    present = Counter({cell: n for cell, n in count_cells(cells).items() if not lacks_label(cell)})
+    counts = _merge_spellings(present, label, notes)
     classes = sorted(counts)
     if len(classes) < 2:
         found = f"only the value {classes[0]!r:.60}" if classes else "no values"
         raise JobError(f"The column {label} has {found}, so it cannot be learned. Check --label.")
-    if len(classes) > min(MAX_CLASSES, max(MAX_NUMERIC_CLASSES, len(labels) // 2)):
+    if len(classes) > min(MAX_CLASSES, max(MAX_NUMERIC_CLASSES, counts.total() // 2)):
         raise JobError(
-            f"The column {label} has {len(classes):,} different values in {len(labels):,} rows, "
-            f"such as {classes[0]!r:.40}, which is too many for classes. Check --label. To predict "
-            "a number, save it without a unit."
+            f"The column {label} has {len(classes):,} different values in {counts.total():,} "
+            f"rows, such as {classes[0]!r:.40}, which is too many for classes. Check --label."
         )
     if rare := [f"{name!r:.40}" for name in classes if counts[name] == 1]:
         notes.append(
@@ -169,12 +153,9 @@ def _fit_classes(cells: Sequence[str], label: str, notes: list[str]) -> list[str
 
 
 def _fit_label(values_S: NDArray[Any], label: str) -> dict[str, Any]:
-    from sklearn.preprocessing import StandardScaler
-
     if values_S.min() == values_S.max():
         raise JobError(f"The column {label} is constant, so it cannot be learned. Check --label.")
-    scaler = StandardScaler().fit(values_S[:, None])
-    mean, std = float(scaler.mean_[0]), float(scaler.scale_[0])
+    mean, std = float(values_S.mean()), float(values_S.std())
     return {"label_mean": _rounded(mean, std), "label_std": _rounded(std, std)}
 
 
@@ -185,30 +166,64 @@ def _rounded(value: float, scale: float) -> float:
 
 
 def _fit_columns(
-    table: CsvTable,
-    inputs: dict[str, NDArray[Any] | None],
-    train_S: NDArray[Any],
-    notes: list[str],
-) -> list[dict[str, Any]]:
-    """Fit each input column. `inputs` has the values of those that hold numbers."""
+    inputs: dict[str, TypedColumn], train_S: NDArray[Any], notes: list[str]
+) -> tuple[list[dict[str, Any]], dict[str, str]]:
+    """Return the keys of each column, and the reason for each one that is ignored."""
     budget = max(2, MAX_FEATURES // max(1, len(inputs)))
-    columns, left_out = [], dict[str, list[str]]()
-    for name, values_S in inputs.items():
-        if values_S is None:
-            fitted = _fit_categories(table.column(name), name, train_S, budget, notes)
-        elif _is_identifier(name, values_S):
-            fitted = "they look like identifiers"
-        else:
-            fitted = _fit_bins(values_S[train_S], budget)
+    columns, reasons = [], {}
+    for name, column in inputs.items():
+        match column.keys["type"]:
+            case "number":
+                fitted = _fit_bins(column.values[train_S], budget)
+            case "category":
+                fitted = _fit_categories(column.values, name, train_S, budget, notes)
+            case "date" | "time" as kind:
+                fitted = _fit_dates(column.values[train_S], kind == "date", budget)
+            case "text":
+                fitted = _fit_text(column.values.take(train_S))
+            case _:
+                fitted = column.reason
         if isinstance(fitted, str):
-            left_out.setdefault(fitted, []).append(name)
-        else:
-            columns.append({"name": name, **fitted})
-    reasons = [f"Columns left out because {r}: {list_columns(n)}." for r, n in left_out.items()]
-    if not columns:
-        raise JobError(" ".join(["The table has no usable input column. Add one.", *reasons]))
-    notes += reasons
-    return columns
+            reasons[name] = fitted
+        keys = {"type": "ignored"} if isinstance(fitted, str) else column.keys | fitted
+        columns.append({"name": name, **keys})
+    if len(reasons) == len(columns):
+        found = join_some([f"{n} is ignored because {r}" for n, r in reasons.items()], "; ")
+        raise JobError(f"The table has no usable input column{found and ': '}{found}. Add one.")
+    return columns, reasons
+
+
+def _fit_dates(seconds_S: NDArray[Any], has_trend: bool, budget: int) -> dict[str, Any] | str:
+    """Return the parts of a date that vary and the bins of its trend, or why it is ignored."""
+    seconds_V = np.unique(seconds_S[~np.isnan(seconds_S)])
+    if len(seconds_V) < 2:
+        is_optional = len(seconds_V) and np.isnan(seconds_S).any()  # Its presence may matter.
+        return {"parts": ["hour"]} if is_optional else CONSTANT
+    covered = [part for part, days in MIN_SPAN_DAYS.items() if np.ptp(seconds_V) >= days * DAY_S]
+    sizes = {part: np.count_nonzero(np.bincount(date_part(seconds_V, part))) for part in covered}
+    if sizes["minute"] > MAX_MINUTES and sizes["hour"] > 2:
+        del sizes["minute"]
+    parts = [part for part, size in sizes.items() if size > 1]
+    if has_trend and isinstance(trend := _fit_bins(as_years(seconds_S), budget), dict):
+        return {"parts": parts, "years": trend["bins"]}
+    return {"parts": parts} if parts else CONSTANT
+
+
+def _fit_text(cells: Column) -> dict[str, Any] | str:
+    """Return the sizes of a text's encoding, estimated from a sample, or why it is ignored."""
+    if not (texts := [split_words(cell) for cell in sample_cells(cells)]):
+        return CONSTANT
+    length = np.quantile([len(words) for words in texts], 0.99)
+    # By Heaps' law, a vocabulary grows with about the square root of the amount of text.
+    num_words = len({word for words in texts for word in words}) * (len(cells) / len(texts)) ** 0.5
+    return {
+        "buckets": _power_of_two(BUCKETS_PER_VALUE * num_words, MIN_BUCKETS, MAX_BUCKETS),
+        "max_tokens": _power_of_two(length, MIN_TOKENS, MAX_TOKENS),
+    }
+
+
+def _power_of_two(wanted: float, low: int, high: int) -> int:
+    return min(high, max(low, 1 << int(wanted).bit_length()))
 
 
 def _is_identifier(name: str, values_S: NDArray[Any]) -> bool:
@@ -253,27 +268,22 @@ def _separate_outliers(edges: NDArray[Any], values_V: NDArray[Any]) -> NDArray[A
 
 
 def _fit_categories(
-    cells: Sequence[str], name: str, train_S: NDArray[Any], budget: int, notes: list[str]
+    cells: Column, name: str, train_S: NDArray[Any], budget: int, notes: list[str]
 ) -> dict[str, Any] | str:
-    """Return the frequent values of a text column, or the reason to leave it out."""
-    from sklearn.preprocessing import OneHotEncoder
-
+    """Return a column's frequent values and buckets for the others, or why it is ignored."""
     # Several markers, such as "None" and an empty cell, may mean different things.
-    has_many_markers = len({spelling(cell) for cell in set(cells) if is_blank(cell)}) > 1
+    has_many_markers = len({spelling(cell) for cell in cells.distinct[0] if is_blank(cell)}) > 1
     is_absent: Callable[[str], bool] = (lambda c: not c.strip()) if has_many_markers else is_blank
-    absent, merges = set(filter(is_absent, set(cells))), list[str]()
-    present = [cell for row in train_S if (cell := cells[row]) not in absent]
-    main = _main_spellings(present, name, merges)
-    if len(set(main.values())) + (len(present) < len(train_S)) < 2:
+    present = Counter({c: n for c, n in count_cells(cells, train_S).items() if not is_absent(c)})
+    counts = _merge_spellings(present, name, notes)
+    if len(counts) + (counts.total() < len(train_S)) < 2:
         return CONSTANT
-    encoder = OneHotEncoder(
-        min_frequency=MIN_CATEGORY_ROWS, max_categories=min(MAX_CATEGORIES, budget) + 1
-    ).fit(np.array([main[cell] for cell in present], object)[:, None])
-    infrequent = encoder.infrequent_categories_[0]
-    frequent = set(encoder.categories_[0]).difference(() if infrequent is None else infrequent)
-    categories = sorted(value for value in frequent if len(value) <= MAX_CATEGORY_CHARS)
-    if not categories or 2 * len(encoder.categories_[0]) > max(len(present), MAX_NUMERIC_CLASSES):
-        return "their texts are mostly unique or long"
-    notes += merges
-    has_other = bool((category_indices(cells, categories) == UNKNOWN).any())
-    return {"categories": categories, **({"other": True} if has_other else {})}
+    repeated = [value for value, num in counts.most_common() if num >= MIN_CATEGORY_ROWS]
+    short = [value for value in repeated if len(value) <= MAX_CATEGORY_CHARS]
+    categories = sorted(short[: min(MAX_CATEGORIES, budget)])
+    keys: dict[str, Any] = {"categories": categories} if categories else {}
+    if len(categories) < len(repeated) or not categories:
+        num_buckets = _power_of_two(BUCKETS_PER_VALUE * len(counts), 64, 4 * MAX_BUCKETS)
+        return {"buckets": num_buckets, **keys}
+    has_other = UNKNOWN in category_indices(cells.distinct[0], categories)
+    return {**keys, "other": True} if has_other else keys

@@ -46,12 +46,12 @@ def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], lis
     warn(folder, notes)
     train = _list_and_warn(train_folder)
     classes = _classes_of(train, train_folder)
-    task: dict[str, Any] = {"kind": "images", "train": _relative(train_folder, root)}
+    task: dict[str, Any] = {"kind": "images", "train": relative_path(train_folder, root)}
     if test_folder is None:
         task["holdout"] = min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
         train, test = hold_out(train, task["holdout"])
     else:
-        task["test"], test = _relative(test_folder, root), _list_and_warn(test_folder)
+        task["test"], test = relative_path(test_folder, root), _list_and_warn(test_folder)
         class_numbers(test, classes, test_folder)
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
@@ -85,7 +85,7 @@ def _classes_of(images: Sequence[LabelledImage], folder: Path) -> list[str]:
     return classes
 
 
-def _relative(path: Path, root: Path) -> str:
+def relative_path(path: Path, root: Path) -> str:
     """Return a path as a job in `root` names it. An absolute path outside it stays absolute."""
     place = path.resolve() if path.name in ("", "..") else path.parent.resolve() / path.name
     relative = Path(os.path.relpath(place, root.resolve()))
@@ -105,7 +105,7 @@ def _choose_model(
     # Batch normalisation tolerates steps that would destroy the features of a transformer.
     is_tolerant = any(isinstance(layer, BatchNorm) for layer in layers)
     rates = {"lr": 5e-4, "head_lr": 5e-3} if is_tolerant else {"lr": 2e-5, "head_lr": 1e-3}
-    name = _relative(Path(model), root) if Path(model).is_dir() else source
+    name = relative_path(Path(model), root) if Path(model).is_dir() else source
     adamw = {"call": FINE_TUNING_ADAMW, "with": rates}
     return {"pretrained": name, **pretrained_input(source)}, adamw
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +15,27 @@ from coterie.data.records import read_all_columns
 from coterie.data.sample_files import reading
 from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
 from coterie.errors import JobError
+from coterie.launch.table_schema import describe_schema, with_encoder
 from coterie.runs.log.event_text import join_some
 
 MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
 
 
+@dataclass(frozen=True)
+class SchemaOptions:
+    """The order of ambiguous dates, and the pretrained model for texts."""
+
+    date_order: str | None = None
+    model: str = ""
+
+
 def table_job(
-    path: Path, root: Path, label: str, ignored: Sequence[str], is_classification: bool | None
+    path: Path,
+    root: Path,
+    label: str,
+    ignored: Sequence[str],
+    is_classification: bool | None,
+    schema: SchemaOptions = SchemaOptions(),
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the keys of a job in the folder `root`, and lines that describe the choices."""
     require_package("sklearn", "training on a table", "tables")
@@ -37,13 +52,19 @@ def table_job(
 
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
-        fitted = fit_table(table, table.names[-1], is_classification)
+        fitted = fit_table(table, table.names[-1], is_classification, schema.date_order)
     file = Path(os.path.relpath(path.parent.resolve() / path.name, root.resolve()))
     file = path if path.is_absolute() and ".." in file.parts else file
     model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
     task = {"kind": "table", "train": file.as_posix(), "holdout": HOLDOUT, "model": model}
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
-    return values, [*_describe(fitted), *fitted.notes]
+    if schema.model:
+        values = with_encoder(values, table, schema.model, root)
+    return values, [
+        *_describe(fitted),
+        *describe_schema(values["task"], fitted.reasons),
+        *fitted.notes,
+    ]
 
 
 def _training_keys(num_train: int) -> dict[str, Any]:
@@ -63,11 +84,7 @@ def _describe(fitted: FittedTable) -> list[str]:
     target = (
         f"one of {len(classes)} classes ({join_some(classes, ', ')})" if classes else "a number"
     )
-    lines = [
+    return [
         f"Predicting {keys['label']} as {target}, with {fitted.num_train:,} rows for training and "
         f"{fitted.num_test:,} held out."
     ]
-    for key, title in (("bins", "Numeric"), ("categories", "Categorical")):
-        if names := [column["name"] for column in keys["columns"] if key in column]:
-            lines.append(f"{title} columns ({len(names)}): {list_columns(names)}.")
-    return lines

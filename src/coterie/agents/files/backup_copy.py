@@ -13,6 +13,7 @@ from coterie.config.data_paths import data_paths
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources, write_sources
 from coterie.data.pretrained.model_files import SENDABLE_FILES, names_own_code
 from coterie.data.pretrained.received_models import write_origin
@@ -102,7 +103,7 @@ class BackupCopy:
                 task.revision,
                 task.trust_remote_code,
             )
-        elif isinstance(task, ImagesSpec) and task.pretrained:
+        elif isinstance(task, ImagesSpec | TableSpec) and task.pretrained:
             key, name, revision, runs_code = "pretrained", task.pretrained, None, False
         else:
             return {}

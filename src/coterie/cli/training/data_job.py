@@ -25,6 +25,12 @@ class Objective(StrEnum):
     REGRESSION = "regression"
 
 
+class DateOrder(StrEnum):
+    DMY = "dmy"
+    MDY = "mdy"
+    YMD = "ymd"
+
+
 @dataclass(frozen=True)
 class DataOptions:
     """The options that apply only when a command is given data instead of a job file."""
@@ -44,12 +50,21 @@ class DataOptions:
             "and a few distinct whole numbers are classes.",
         ),
     ] = None
+    date_order: Annotated[
+        DateOrder | None,
+        typer.Option(
+            metavar="ORDER",
+            help="The order of day, month and year in a table's ambiguous dates: `dmy`, `mdy` or "
+            "`ymd`.",
+        ),
+    ] = None
     model: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="The model to train on a folder of images: the Hub ID or folder of a transformers "
-            "or timm model, or your own `module:function`. The default is a small network.",
+            help="The Hub ID or folder of a model to fine-tune: an encoder such as BERT for the "
+            "texts of a table, or a transformers or timm model for images. For images, it can also "
+            "be your own `module:function`. The default is a small network.",
         ),
     ] = ""
 
@@ -59,15 +74,16 @@ class DataOptions:
         # A job file may have any name, so a .txt file is a table only if a label is named.
         has_table_name = path.suffix.lower() in (*TABLE_SUFFIXES, *UNSUPPORTED_SUFFIXES)
         is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
-        for name in () if is_table else ("label", "ignore", "objective"):
+        for name in () if is_table else ("label", "ignore", "objective", "date_order"):
             if getattr(self, name):
                 raise JobError(
-                    f"--{name} applies only to tables, and {path} is not one. Remove it."
+                    f"--{name.replace('_', '-')} applies only to tables, and {path} is not one. "
+                    "Remove it."
                 )
-        if self.model and not path.is_dir():
+        if self.model and not is_table and not path.is_dir():
             raise JobError(
-                f"--model applies only to a folder of images, and {path} is not one. Check the "
-                "path, or remove the option."
+                f"--model applies only to a table or a folder of images, and {path} is neither. "
+                "Check the path, or remove the option."
             )
         return is_table or path.is_dir()
 
@@ -77,10 +93,13 @@ class DataOptions:
             from coterie.launch.image_job import image_job
 
             return image_job(data, self.model, root)
-        from coterie.launch.table_job import table_job
+        from coterie.launch.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
-        return table_job(data, root, self.label, self.ignore or (), is_classification)
+        schema = SchemaOptions(self.date_order and self.date_order.value, self.model)
+        return table_job(
+            data, root, self.label, self.ignore or (), is_classification, schema=schema
+        )
 
 
 def write_data_job(

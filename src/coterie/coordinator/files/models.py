@@ -13,6 +13,7 @@ from pathlib import Path
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources
 from coterie.data.pretrained.model_files import (
     download_snapshot,
@@ -44,7 +45,7 @@ class ModelOffer:
             # The agent first has to see whether the model really has code of its own.
             is_whole = not task.trust_remote_code
             needed = [ModelRequest(name=task.model, revision=task.revision, with_weights=is_whole)]
-        elif isinstance(task, ImagesSpec) and task.pretrained:
+        elif isinstance(task, ImagesSpec | TableSpec) and task.pretrained:
             needed = [ModelRequest(name=task.pretrained)]
         names = set(_strings(job.model_dump(include={"task", "script"})))
         for text in read_sources(job).values():

@@ -8,8 +8,7 @@ from typing import Any
 import orjson
 
 from coterie.config.column_spec import ColumnSpec
-from coterie.data.csv_table import CsvTable
-from coterie.data.table_encoding import unfamiliar_values
+from coterie.data.table_encoding import request_table, unfamiliar_values
 from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.outputs.class_predictions import describe_outputs
 
@@ -23,10 +22,7 @@ def input_warnings(inputs: Arrays, model: ServedModel) -> list[str]:
     """Describe the values of a request that the model was not trained on."""
     if not (columns := table_columns(model)):
         return []
-    names = tuple(column.name for column in columns if column.categories)
-    rows = tuple(zip(*(map(_as_text, inputs[name]) for name in names), strict=True))
-    numbers = tuple(range(1, len(inputs[columns[0].name]) + 1))
-    return unfamiliar_values(CsvTable(names, rows, numbers, row_word="record"), inputs, columns)
+    return unfamiliar_values(request_table(inputs, columns, _as_text), inputs, columns)
 
 
 def write_table_predictions(

@@ -16,6 +16,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import TensorSpec
 from coterie.data.images import ImageTransform, convert_image, decode_image
+from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_modules import accepts
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -58,7 +59,8 @@ def choose_preprocessing(
 ) -> Preprocessing:
     """Return the preprocessing that `use` specifies, or else that of the training data."""
     if isinstance(source.spec, TableSpec):
-        return encode_columns(source.spec.columns)
+        tokenize = pretrained_tokenizer(source.spec.pretrained, source.root)
+        return encode_columns(source.spec.inputs, tokenize)
     named = {each.name for each in signature.inputs}
     input_shape = signature.inputs[0].shape if signature.inputs else (-1,)
     modes: tuple[str, ...] = ()

@@ -13,9 +13,17 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from coterie.config.column_spec import ColumnSpec
-from coterie.data.arrays import TensorSpec, as_objects
+from coterie.data.arrays import TensorSpec
 from coterie.data.images import decode_image
-from coterie.data.table_encoding import RECORD_INPUT, as_record, encode, input_specs
+from coterie.data.table_encoding import (
+    RECORD_INPUT,
+    as_record,
+    encode,
+    input_specs,
+    request_table,
+    request_values,
+)
+from coterie.data.text_tokens import Tokenize
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.models.model import Arrays
@@ -123,14 +131,16 @@ def transform_records(
     return Preprocessing(cells, prepare)
 
 
-def encode_columns(columns: Sequence[ColumnSpec]) -> Preprocessing:
+def encode_columns(
+    columns: Sequence[ColumnSpec], tokenize: Tokenize | None = None
+) -> Preprocessing:
     """Return the preprocessing of a table task, which has one input for each column."""
 
     def prepare(inputs: Arrays) -> Tensor:
         if len({len(values) for values in inputs.values()}) > 1:
             raise JobError("The columns differ in length. Give each one a value for every record.")
-        texts = {c.name: as_objects(map(as_text, inputs[c.name])) for c in columns if c.categories}
-        return torch.from_numpy(encode({**inputs, **texts}, columns))
+        values = request_values(request_table(inputs, columns, as_text), inputs, columns)
+        return torch.from_numpy(encode(values, columns, tokenize))
 
     return Preprocessing(input_specs(columns), prepare, encoding=tuple(columns))
 

@@ -88,7 +88,7 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
             case ImagesSpec():
                 return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
             case TableSpec():
-                return load_weights(build_model(spec, root), weights)
+                return load_weights(build_model(spec, root, is_pretrained=False), weights)
             case ClustersSpec():
                 samples = _stand_in_samples(weights, signature)
                 return load_weights(instantiate(spec.model, root, samples), weights)

@@ -19,11 +19,11 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.arrays import as_objects
+from coterie.data.column_cells import is_blank, lacks_label
 from coterie.data.csv_table import CsvTable
 from coterie.data.datasets import class_number
 from coterie.data.image_folder import class_numbers, list_labelled
 from coterie.data.sample_files import reading, warn
-from coterie.data.table_encoding import is_blank, lacks_label
 from coterie.errors import JobError
 from coterie.llm.chat_examples import tokenize_file
 from coterie.llm.loss import mean_loss
@@ -73,7 +73,9 @@ def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[st
     if not isinstance(model, TorchModel) or len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
-        return _evaluate_table(model, spec.model_copy(update={"label": label or spec.label}), path)
+        return _evaluate_table(
+            model, spec.model_copy(update={"label": label or spec.label}), path, trained.source.root
+        )
     loss = _loss_name(trained)
     classes = _classes_of(model, loss)
     if path.is_dir():
@@ -109,11 +111,13 @@ def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None)
     return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
 
 
-def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path) -> Scores:
+def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path, root: str) -> Scores:
     """Score the run of a table task, on rows that are read as its own test data is."""
     if spec.label in spec.column_names:
         raise JobError(f"{spec.label} is an input of the model. Name another column with --label.")
-    rows = read_dataset(path, spec, is_training=False, remedy="Correct it, or remove its row.")
+    rows = read_dataset(
+        path, spec, is_training=False, remedy="Correct it, or remove its row.", root=root
+    )
     (inputs, labels_S), device = rows.tensors, device_of(model.module)
     with torch.inference_mode():
         batches = torch.split(inputs, SCORE_BATCH_SIZE)

@@ -100,7 +100,7 @@ def build_untrained(source: Source, model: str, device: str) -> nn.Module:
         if isinstance(source.spec, ImagesSpec):
             return build_image_model(source.spec, source.root, is_pretrained=False).eval()
         if isinstance(source.spec, TableSpec):
-            return build_model(source.spec, source.root).eval()
+            return build_model(source.spec, source.root, is_pretrained=False).eval()
         if isinstance(source.spec, TaskSpec | SeparateTask):
             return built("model", model_source(source.spec.model, source.root)).eval()
     raise JobError(

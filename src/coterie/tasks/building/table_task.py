@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from coterie.config.column_spec import is_compact
 from coterie.config.installed import require_package
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
@@ -25,11 +26,14 @@ from coterie.data.table_encoding import (
     known_values,
     unknown_categories,
 )
+from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.table_features import TableFeatures, load_encoder
 from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
 
 METRICS = {metric.__name__: metric for metric in (accuracy, balanced_accuracy, r2, negative_rmse)}
@@ -64,10 +68,17 @@ def _digest(dataset: object) -> str:
     return total.hexdigest()
 
 
-def build_model(spec: TableSpec, root: str) -> nn.Module:
-    """Create the model of a table task."""
-    sizes = sum(column.num_features for column in spec.columns), len(spec.classes or [0])
+def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Module:
+    """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
+    encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
+    features = TableFeatures(spec.inputs, encoder)
+    sizes = features.num_features, len(spec.classes or [0])
     network = built("model", functools.partial(instantiate, spec.model, root, *sizes))
+    for parameter in (*features.bags.parameters(), *network.parameters()) if encoder else ():
+        vars(parameter)[IS_HEAD] = True
+    if is_compact(spec.inputs):
+        layers = network if type(network) is nn.Sequential else [network]
+        network = nn.Sequential(features, *layers)
     return network if spec.classes else Rescaled(network, spec.label_mean, spec.label_std)
 
 
@@ -107,11 +118,11 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the test set."""
     path = Path(root, spec.train)
-    train = read_dataset(path, spec)
+    train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
     if spec.test is not None:
-        return train, read_dataset(Path(root, spec.test), spec, is_training=False)
+        return train, read_dataset(Path(root, spec.test), spec, is_training=False, root=root)
     with reading(path):
         is_test = torch.from_numpy(choose_held_out(train.tensors[1].numpy(), spec.holdout))
     return _named(spec, *train[~is_test]), _named(spec, *train[is_test])
@@ -123,20 +134,22 @@ def read_dataset(
     is_training: bool = True,
     read: Callable[[], CsvTable] | None = None,
     remedy: str = REMEDY,
+    root: str = ".",
 ) -> TensorDataset:
     """Read a labelled file. An undeclared category is an error only in training data.
 
     A federated guest passes `read`, which translates its names and values, and its own `remedy`.
     """
-    names, known = [*spec.column_names, spec.label], known_values(spec.columns, spec.classes)
+    names, known = [*spec.column_names, spec.label], known_values(spec.inputs, spec.classes)
+    tokenize = pretrained_tokenizer(spec.pretrained, root)
     with reading(path):
         table = read() if read else read_records(path, names, known)
         warn(path, table.notes)
-        unknown = unknown_categories(table, spec.columns)
+        unknown = unknown_categories(table, spec.inputs)
         if unknown and is_training:
             raise JobError(f"{unknown[0]} {remedy}")
         is_new_data = read is not None or not is_training  # The bins were chosen without it.
-        inputs, targets, notes = encode_labelled(table, spec, remedy, checks_range=is_new_data)
+        inputs, targets, notes = encode_labelled(table, spec, remedy, is_new_data, tokenize)
     warn(path, [*unknown, *notes])
     return _named(spec, torch.from_numpy(inputs), torch.from_numpy(targets))
 

@@ -1,0 +1,99 @@
+"""Recognises and reads the dates and times in a column."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.data.column import Column
+from coterie.data.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
+from coterie.data.csv_table import CsvTable
+from coterie.data.dates import parse_date, parse_time
+from coterie.errors import JobError
+
+EXAMPLES = {"dmy": "31/01/2024", "mdy": "01/31/2024", "ymd": "24/01/31"}
+ORDER_NAMES = {"dmy": "day first", "mdy": "month first", "ymd": "year first"}
+NUM_QUICK_CELLS = 30
+
+
+def read_dates(
+    table: CsvTable, name: str, order: str | None = None, is_utc: bool = False
+) -> NDArray[np.float64]:
+    """Return seconds since 1970 with NaN for missing values, or raise JobError for a wrong cell."""
+    wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order else ''}2024-01-31"
+    return _read(table, name, lambda cell: parse_date(cell, order, is_utc), wanted)
+
+
+def read_times(table: CsvTable, name: str) -> NDArray[np.float64]:
+    """Return seconds since midnight with NaN for missing values, or raise JobError."""
+    return _read(table, name, parse_time, "a time such as 17:30")
+
+
+def _read(
+    table: CsvTable, name: str, parse: Callable[[str], float | None], wanted: str
+) -> NDArray[np.float64]:
+    seconds = table.cells(name).map(parse, np.float64)
+    rows = np.flatnonzero(np.isnan(seconds))
+    if len(wrong := rows[~table.cells(name).take(rows).map(_is_gap, bool)]):
+        raise JobError(
+            f"The column {name} has {locate(table, name, wrong[0])}, where {wanted} is needed. "
+            "Correct the value, or leave it empty."
+        )
+    return seconds
+
+
+def _is_gap(cell: str) -> bool:
+    return is_blank(cell) or cell.strip() in ("NaT", "0000-00-00", "0000-00-00 00:00:00")
+
+
+def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dict[str, str] | None:
+    """Return the `type` and `order` of a column of dates or times, or None for other columns.
+
+    Raises:
+        JobError: If the dates can be read in several orders, and `order` is none of them.
+    """
+    cells = table.cells(name)
+    sample = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
+    if not any(_is_date(c) or parse_time(c) is not None for c in islice(sample, NUM_QUICK_CELLS)):
+        return None
+    if _all_parse(cells, parse_time):  # A single 25:10 shows that these are durations.
+        return {"type": "time"}
+    if all(len(cell.strip()) <= 8 and cell.replace("-", "", 1).isdecimal() for cell in sample):
+        # Numbers and codes can look like 20240131 or 2011-12 by chance.
+        return {"type": "date"} if _all_parse(cells, parse_date) else None
+    if sum(not _is_date(cell) for cell in sample) > MAX_WRONG_SHARE * len(sample):
+        return None
+    return {"type": "date", **_fit_order(table, name, order)}
+
+
+def _is_date(cell: str) -> bool:
+    return any(parse_date(cell, order) is not None for order in EXAMPLES)
+
+
+def _all_parse(cells: Column, parse: Callable[[str], float | None]) -> bool:
+    return all(parse(cell) is not None or _is_gap(cell) for cell in cells.distinct[0])
+
+
+def _fit_order(table: CsvTable, name: str, given: str | None) -> dict[str, str]:
+    values, codes = table.cells(name).distinct
+    # The order shows in a date's first characters, which many times share.
+    examples = {cell[:12]: cell for cell in reversed(values)}.values()
+    open_cells = {cell for cell in examples if parse_date(cell) is None and _is_date(cell)}
+    if not open_cells:
+        return {}
+    num_wrong = {o: [*map(partial(parse_date, order=o), open_cells)].count(None) for o in EXAMPLES}
+    possible = [order for order, num in num_wrong.items() if num == 0]
+    if given and (given in possible or not possible):
+        return {"order": given}
+    if len(possible) < 2:  # If none fits, reading the column names the first wrong date.
+        return {"order": min(num_wrong, key=num_wrong.__getitem__)}
+    row = np.argmax(codes == next(n for n, cell in enumerate(values) if cell in open_cells))
+    options = " or ".join(f"--date-order {order} ({ORDER_NAMES[order]})" for order in possible)
+    raise JobError(
+        f"The dates in the column {name} are ambiguous, such as {locate(table, name, row)}. Pass "
+        f"{options}."
+    )

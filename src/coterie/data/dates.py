@@ -1,0 +1,120 @@
+"""Parses dates and times, and takes them apart.
+
+Shape suffixes: S is the number of samples.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import date, datetime
+from functools import lru_cache
+
+import numpy as np
+from numpy.typing import NDArray
+
+DAY_S, YEAR_S = 86_400, 31_556_952
+EPOCH = datetime(1970, 1, 1)
+PART_SIZES = {"month": 12, "day": 31, "weekday": 7, "hour": 24, "minute": 60}
+MAX_DATE_CHARS = 64
+FIRST_SHORT_YEAR = 1969  # as in POSIX, where 68 is 2068
+_MONTH_NAMES = (
+    *("january", "february", "march", "april", "may", "june", "july", "august"),
+    *("september", "october", "november", "december"),
+)
+_MONTHS = {name[:end]: n for n, name in enumerate(_MONTH_NAMES, 1) for end in (3, 4, None)}
+_ISO = re.compile(r"\d{4}-\d\d-\d\d([ T]\d\d:\d\d(:\d\d(\.\d+)?)?)?")
+_TIME = re.compile(
+    r"(?<![\d:])(\d\d?):([0-5]\d)(?::([0-5]\d(?:[.,]\d+)?))?(?: ?([ap])\.?m\.?)?"
+    r"(?: ?(?:z|utc|gmt))?(?: ?([-+])([01]\d)(?::?([0-5]\d))?)?"
+)
+_WEEKDAY = re.compile(r"^(mon|tues?|wed(nes)?|thu(rs)?|fri|sat(ur)?|sun)(day)?\b")
+_YEAR_FIRST = re.compile(r"(\d{4})(?:[-/.年] ?(\d\d?)[-/.月] ?(\d\d?)[.日]?|[-/](\d\d))")
+_DIGITS_ONLY = re.compile(r"(19\d\d|20\d\d)(\d\d)(\d\d)")
+# With points and a short year, all fields need two digits, since 1.2.10 is a version.
+_ORDERED = re.compile(r"\d\d?([-/.]) ?\d\d?\1 ?\d{4}|\d\d?([-/])\d\d?\2\d\d|\d\d\.\d\d\.\d\d")
+
+
+def parse_date(cell: str, order: str | None = None, is_utc: bool = False) -> float | None:
+    """Return the seconds since 1970, or None. An offset from UTC counts only with `is_utc`.
+
+    >>> parse_date("2/1/1970", "dmy"), parse_date("Jan 1, 1970 1:00 AM"), parse_date("2/1/1970")
+    (86400.0, 3600.0, None)
+    """
+    if _ISO.fullmatch(cell):
+        try:
+            return (datetime.fromisoformat(cell) - EPOCH).total_seconds()
+        except ValueError:
+            return None
+    if len(text := " ".join(cell.lower().split())) > MAX_DATE_CHARS:
+        return None
+    time_s: float | None = 0.0
+    if time := _TIME.search(text):
+        before = text[: time.start()].removesuffix("t").removesuffix(" at ").rstrip(", ")
+        text, time_s = before + text[time.end() :], parse_time(time[0], is_utc)
+    days = _parse_day(text, order)
+    return None if days is None or time_s is None else days * DAY_S + time_s
+
+
+@lru_cache(maxsize=4096)
+def _parse_day(text: str, order: str | None) -> int | None:
+    with suppress(ValueError):
+        year, month, day = _fields(_WEEKDAY.sub("", text).strip(", "), order)
+        if len(year) == 2:
+            year = str(FIRST_SHORT_YEAR + (int(year) - FIRST_SHORT_YEAR) % 100)
+        if len(year) == 4 and len(day) <= 2:
+            return (date(int(year), int(month), int(day)) - EPOCH.date()).days
+    return None
+
+
+def _fields(text: str, order: str | None) -> list[str]:
+    """Return the year, month and day, or nothing."""
+    if found := _YEAR_FIRST.fullmatch(text) or _DIGITS_ONLY.fullmatch(text):
+        return [*filter(None, found.groups()), "1"][:3]
+    fields = re.split(r"[-/., ]+", re.sub(r"(?<=\d)(st|nd|rd|th)\b", "", text))
+    if _ORDERED.fullmatch(text):
+        return [fields[order.index(letter)] for letter in "ymd"] if order else []
+    months = [str(_MONTHS[field]) for field in fields if field in _MONTHS]
+    match months, [field for field in fields if field not in _MONTHS]:
+        case [month], [year] if len(year) == 4:
+            return [year, month, "1"]
+        case [month], [first, last]:
+            return [first, month, last] if len(first) == 4 else [last, month, first]
+    return []
+
+
+def parse_time(cell: str, is_utc: bool = False) -> float | None:
+    """Return the seconds since midnight, or None.
+
+    >>> parse_time("12:01 am"), parse_time("25:00")
+    (60.0, None)
+    """
+    if not (found := _TIME.fullmatch(" ".join(cell.lower().split()))):
+        return None
+    hour, minute, second, half, sign, zone_hour, zone_minute = found.groups("")
+    if int(hour) > (12 if half else 23):
+        return None
+    minutes = 60 * (int(hour) % 12 + 12 * (half == "p") if half else int(hour)) + int(minute)
+    if sign and is_utc:
+        minutes -= int(f"{sign}1") * (60 * int(zone_hour) + int(zone_minute or 0))
+    return 60 * minutes + float(second.replace(",", ".") or 0)
+
+
+def date_part(seconds_S: NDArray[np.float64], part: str) -> NDArray[np.int64]:
+    """Return a part of each date, counted from 0. The week starts on Monday.
+
+    >>> [date_part(np.array([32.5 * DAY_S]), part).item() for part in PART_SIZES]
+    [1, 1, 0, 12, 0]
+    """
+    unit_s = {"hour": 3600, "minute": 60}.get(part, DAY_S)
+    counts_S = np.floor(seconds_S / unit_s).astype(np.int64)
+    if part in ("month", "day"):
+        days_S = counts_S.astype("datetime64[D]")
+        months_S = days_S.astype("datetime64[M]")
+        counts_S = (months_S if part == "month" else days_S - months_S).astype(np.int64)
+    return (counts_S + (EPOCH.weekday() if part == "weekday" else 0)) % PART_SIZES[part]
+
+
+def as_years(seconds_S: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return dates as years with a fraction."""
+    return EPOCH.year + seconds_S / YEAR_S

@@ -1,0 +1,66 @@
+"""Converts the texts of a table to IDs, by hashing words or with a pretrained tokenizer.
+
+Stored weights depend on how words are split and hashed, so neither may change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import threading
+import unicodedata
+import zlib
+from collections.abc import Callable, Sequence
+from itertools import islice
+from pathlib import Path
+
+from coterie.data.pretrained.base_model import find_folder
+from coterie.data.pretrained.loading import load_tokenizer
+
+Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a limit on their length
+HASHES_PER_CATEGORY = 2  # Two categories rarely collide in both.
+# Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
+_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
+_MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.
+_WORD = re.compile(rf"(?:[^\W{_UNSPACED}]|[{_MARKS}])+|\S")
+_PAIR = re.compile(rf"(?=([{_UNSPACED}]{{2}}))")
+
+
+def split_words(text: str) -> list[str]:
+    """Return the distinct words and signs. Without spaces, characters and their pairs are words.
+
+    >>> split_words("Late, late! 很好")
+    ['late', ',', '!', '很', '好', '很好']
+    """
+    text = unicodedata.normalize("NFKC", text).casefold()
+    return [*dict.fromkeys(_WORD.findall(text) + _PAIR.findall(text))]
+
+
+def count_words(text: str) -> float:
+    """Estimate the number of words. A code such as A-17/B is a single word."""
+    return len(text.split()) + len(_PAIR.findall(text)) / 2
+
+
+def hash_words(text: str, num_buckets: int, max_tokens: int) -> list[int]:
+    """Return the buckets of a text's first distinct words."""
+    words = islice(split_words(text), max_tokens)
+    return [zlib.crc32(word.encode(errors="replace")) % num_buckets for word in words]
+
+
+def hash_category(name: str, num_buckets: int) -> list[int]:
+    """Return the buckets of a category."""
+    digest = hashlib.blake2s(name.encode(errors="replace")).digest()
+    return [int.from_bytes(digest[4 * n :][:4]) % num_buckets for n in range(HASHES_PER_CATEGORY)]
+
+
+def pretrained_tokenizer(name: str | None, root: str | Path) -> Tokenize | None:
+    """Load the tokenizer of a table's pretrained model, if it has one."""
+    if name is None:
+        return None
+    tokenizer, lock = load_tokenizer(find_folder(name, root) or name), threading.Lock()
+
+    def tokenize(texts: Sequence[str], max_tokens: int) -> list[list[int]]:
+        with lock:  # Truncation changes the tokenizer's settings.
+            return [*tokenizer([*texts], truncation=True, max_length=max_tokens)["input_ids"]]
+
+    return tokenize

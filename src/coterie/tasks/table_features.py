@@ -1,0 +1,141 @@
+"""The first layer of a table's model, which expands a batch of codes to features.
+
+Shape suffixes: B is the number of samples, W of codes, F of features, T of tokens, and E the width
+of an embedding.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.column_spec import ColumnSpec
+from coterie.data.column_cells import MISSING
+from coterie.data.pretrained.base_model import find_folder
+from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.loading import load_config, without_warnings
+from coterie.data.pretrained.whole_model import load_model
+from coterie.data.table_codes import Code, codes_of, num_tokens
+from coterie.errors import JobError
+
+EMBEDDING_WIDTH = 16
+TOKEN_DROPOUT = 0.5
+
+
+class HashedBag(nn.Module):
+    """Sums the embeddings of hashed tokens, and divides by the square root of their number."""
+
+    def __init__(self, num_buckets: int) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(num_buckets, EMBEDDING_WIDTH)
+        self.dropout = nn.Dropout(TOKEN_DROPOUT)
+        nn.init.zeros_(self.embedding.weight)  # A bucket that is never trained adds no noise.
+
+    def forward(self, tokens_BT: Tensor) -> Tensor:
+        vectors_BTE: Tensor = self.embedding(tokens_BT.clamp(min=0))
+        mask_BT = (tokens_BT >= 0).to(vectors_BTE.dtype)
+        weights_BT: Tensor = self.dropout(mask_BT) / mask_BT.sum(1, True).clamp(min=1).sqrt()
+        return (vectors_BTE * weights_BT[..., None]).sum(1)
+
+
+class TableFeatures(nn.Module):
+    """Encodes numbers piecewise linearly, categories as one-hot vectors, and tokens as embeddings.
+
+    >>> age = ColumnSpec(name="age", bins=[0, 20, 60], fill=10)
+    >>> TableFeatures([age])(torch.tensor([[1.25], [MISSING]])).tolist()
+    [[1.0, 0.25, 0.0], [0.5, 0.0, 1.0]]
+    """
+
+    def __init__(self, columns: Sequence[ColumnSpec], encoder: Any = None) -> None:
+        super().__init__()
+        codes = [code for column in columns for code in codes_of(column)]
+        rules = [(place, *rule) for place, code in enumerate(codes) for rule in _rules(code)]
+        # As a buffer, these constants would be averaged and compressed along with the weights.
+        self.rules = torch.tensor(rules, device="cpu").reshape(-1, 4).T.contiguous()
+        self.encoder, self.bags, self.num_features = encoder, nn.ModuleDict(), len(rules)
+        self.spans: list[tuple[int, int]] = []
+        start = len(codes)
+        for column in filter(num_tokens, columns):
+            if encoder is not None and column.kind == "text":
+                _check_length(column, encoder)
+                self.num_features += encoder.config.hidden_size
+            else:
+                self.bags[str(len(self.spans))] = HashedBag(column.num_buckets)
+                self.num_features += EMBEDDING_WIDTH
+            self.spans.append((start, start := start + num_tokens(column)))
+
+    def forward(self, codes_BW: Tensor) -> Tensor:
+        parts = [self._expand(codes_BW)] if self.rules.numel() else []
+        for number, (start, end) in enumerate(self.spans):
+            embed = self.bags[str(number)] if str(number) in self.bags else self._encode  # noqa: SIM401
+            parts.append(embed(codes_BW[:, start:end].long()))
+        return torch.cat(parts, dim=1)
+
+    def _expand(self, codes_BW: Tensor) -> Tensor:
+        places_F, starts_F, limits_F, missing_F = self.rules.to(codes_BW.device).unbind()
+        codes_BF = codes_BW.index_select(1, places_F.long())
+        features_BF = (codes_BF - starts_F).clamp(0, 1) * (codes_BF <= limits_F)
+        return torch.where(codes_BF == MISSING, missing_F, features_BF)
+
+    def _encode(self, tokens_BT: Tensor) -> Tensor:
+        """Return the mean of the encoder's outputs."""
+        # Trimming the padding would wait for a GPU, and an export cannot trace it.
+        if tokens_BT.is_cpu and not torch.compiler.is_compiling():
+            is_used_T = (tokens_BT >= 0).any(0)
+            tokens_BT = tokens_BT[:, : max(is_used_T.nonzero().flatten().tolist(), default=0) + 1]
+        mask_BT = (tokens_BT >= 0).long()
+        outputs = self.encoder(input_ids=tokens_BT.clamp(min=0), attention_mask=mask_BT)
+        total_BE: Tensor = (outputs.last_hidden_state * mask_BT[..., None]).sum(1)
+        return total_BE / mask_BT.sum(1, True).clamp(min=1)
+
+
+def _rules(code: Code) -> Iterator[tuple[float, float, float]]:
+    """Yield where each feature starts to rise, above which code it is 0, and its missing value."""
+    for n in range(code.size):
+        yield (n - 1, n, 0) if code.fill is None else (n, math.inf, min(max(code.fill - n, 0), 1))
+    yield 0.0, 0.0, 1.0  # This feature marks a missing value.
+
+
+def load_encoder(name: str, root: str | Path, with_weights: bool = True) -> Any:
+    """Load a text encoder such as BERT, without its head and pooler."""
+    source = find_folder(name, root, with_weights=with_weights) or name
+    config = load_config(source)
+    import transformers
+
+    if type(config) not in transformers.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder:
+        raise JobError(
+            f"{name} is a {config.model_type} model, which is not a text encoder. Choose one such "
+            "as sentence-transformers/all-MiniLM-L6-v2 or google-bert/bert-base-uncased."
+        )
+    options = {"config": config, "dtype": torch.float32, "trust_remote_code": False}
+    if with_weights:
+        with without_warnings("transformers.modeling_utils", "does not use"):
+            encoder = load_model(source, "AutoModel", **options)
+    else:
+        with pretrained_errors(source):
+            encoder = transformers.AutoModel.from_config(**options)
+    if "add_pooling_layer" in inspect.signature(type(encoder)).parameters:
+        encoder.pooler = None
+    return encoder
+
+
+def max_encoder_tokens(encoder: Any) -> int:
+    """Return the length of the longest text that an encoder reads."""
+    positions = getattr(getattr(encoder, "embeddings", None), "position_embeddings", None)
+    padding = getattr(positions, "padding_idx", None)  # RoBERTa counts positions from there.
+    limit = getattr(encoder.config, "max_position_embeddings", 512)
+    return int(limit if padding is None else limit - padding - 1)
+
+
+def _check_length(column: ColumnSpec, encoder: Any) -> None:
+    if num_tokens(column) > (limit := max_encoder_tokens(encoder)):
+        raise JobError(
+            f"The pretrained model reads at most {limit} tokens. Set `max_tokens: {limit}` for "
+            f"the column {column.name}."
+        )
