@@ -167,7 +167,16 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--json",
             "--plain",
         ],
-        "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
+        "predict": [
+            "source",
+            "files",
+            *MODEL,
+            "--probabilities",
+            "--out",
+            "--id",
+            "--runs",
+            "--json",
+        ],
         "chat": [
             *("source", "message", *MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--system", "--temperature", "--max-tokens", "--seed"),

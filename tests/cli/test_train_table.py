@@ -235,7 +235,7 @@ def test_agents_can_tell_that_their_copies_of_a_table_differ(folder, tmp_path):
 def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder):
     events = map(json.loads, Path("runs/people/events.jsonl").read_text().splitlines())
     [summary] = (event for event in events if event["kind"] == "summary")
-    assert "with accuracy 1, balanced_accuracy 1" in dict(summary_rows(summary))["best"]
+    assert "accuracy 1, balanced_accuracy 1, auroc 1" in dict(summary_rows(summary))["result"]
 
 
 def test_all_columns_are_offered_as_the_label(folder):

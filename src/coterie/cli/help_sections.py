@@ -59,7 +59,7 @@ OPTION_SECTIONS = {
         EVERYDAY: "kind task set schema",
         "Tables and images": "label ignore objective date-order model",
     },
-    "predict": {EVERYDAY: "out id", **_LOADING},
+    "predict": {EVERYDAY: "out id probabilities", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
     "chat": {EVERYDAY: "system temperature max-tokens seed", **_LOADING, **_LARGE},

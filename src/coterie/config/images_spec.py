@@ -33,6 +33,8 @@ class ImagesSpec(JobSection):
     held out."""
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of each class that is held out if there is no `test`."""
+    split: Literal["random", "distinct"] = "random"
+    """How images are held out. `distinct` keeps identical files on one side of the split."""
     classes: Annotated[list[Name], Field(min_length=2)]
     """The names of the subfolders, in the order of the model's outputs."""
     pretrained: Name | None = None
@@ -81,4 +83,4 @@ class ImagesSpec(JobSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        return ("accuracy",)
+        return ("accuracy", "auroc") if len(self.classes) == 2 else ("accuracy",)

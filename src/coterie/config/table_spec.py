@@ -54,7 +54,11 @@ class TableSpec(JobSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        return ("accuracy", "balanced_accuracy") if self.classes else ("r2", "negative_rmse")
+        if not self.classes:
+            return "r2", "negative_rmse"
+        # A federated guest has no `train`, and shares only the scores that it has agreed to.
+        has_auroc = len(self.classes) == 2 and bool(self.train)
+        return "accuracy", "balanced_accuracy", *["auroc"] * has_auroc
 
     @property
     def inputs(self) -> list[ColumnSpec]:

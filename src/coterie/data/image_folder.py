@@ -6,6 +6,7 @@ import hashlib
 import io
 import itertools
 import unicodedata
+from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -120,9 +121,31 @@ def hold_out(
         held.update(shuffled[: min(max(1, round(fraction * len(shuffled))), len(shuffled) - 1)])
     if not held:
         raise JobError(
-            "Each class has only one image, so none can be held out for evaluation. Add more."
+            "Each class has only one image, or copies of it, so none can be held out for "
+            "evaluation. Add more."
         )
     return [i for i in images if i not in held], [i for i in images if i in held]
+
+
+def hold_out_distinct(
+    images: Sequence[LabelledImage], fraction: float
+) -> tuple[list[LabelledImage], list[LabelledImage]]:
+    """Split like `hold_out`, but keep identical files on one side."""
+    try:
+        sizes_bytes = [image.path.stat().st_size for image in images]
+        counts = Counter(sizes_bytes)
+        contents = [
+            _digest(image.path.read_bytes()) if counts[size] > 1 else size
+            for image, size in zip(images, sizes_bytes, strict=True)
+        ]
+    except OSError as error:
+        raise JobError(f"{error.filename} cannot be read: {error.strerror}. Check it.") from None
+    first: dict[bytes | int, LabelledImage] = {}
+    originals = {i: first.setdefault(c, i) for i, c in zip(images, contents, strict=True)}
+    held = set(hold_out([*first.values()], fraction)[1])
+    return [i for i in images if originals[i] not in held], [
+        i for i in images if originals[i] in held
+    ]
 
 
 def check_images(images: Sequence[LabelledImage]) -> list[ImageFacts]:
@@ -158,15 +181,22 @@ def _examine(path: Path) -> ImageFacts | str:
     return ImageFacts(height, width, image.mode in GREY_MODES, has_frames, _digest(content))
 
 
-def note_doubtful(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
+def note_doubtful(
+    images: Sequence[LabelledImage], facts: Sequence[ImageFacts], is_distinct: bool = False
+) -> list[str]:
     """Return warnings about files with several images, and about copies."""
     stacks = [image.name for image, each in zip(images, facts, strict=True) if each.has_frames]
     note = f"Only the first of several images is read from {join_some(stacks, ', ')}."
-    return [*([note] if stacks else []), *_note_copies(images, facts)]
+    advice = (
+        "Copies stay on one side of the split."
+        if is_distinct
+        else "Remove copies, because they distort the accuracy on held-out images."
+    )
+    return [*([note] if stacks else []), *(f"{n}. {advice}" for n in _note_copies(images, facts))]
 
 
 def _note_copies(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
-    """Warn about identical files, which make the held-out accuracy look better than it is."""
+    """Describe the identical files, if there are any."""
     first: dict[bytes, Path] = {}
     pairs = [
         (original, image.path)
@@ -178,7 +208,6 @@ def _note_copies(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -
     return [
         f"{pairs[0][1]} is a copy of {pairs[0][0]}"
         + (f", and there are {len(pairs):,} copies in all" if len(pairs) > 1 else "")
-        + ". Remove copies, because they distort the accuracy on held-out images."
     ]
 
 

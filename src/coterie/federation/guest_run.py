@@ -25,6 +25,9 @@ from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_text import format_number
+from coterie.runs.log.shown_metrics import (
+    shown_metrics,
+)
 from coterie.runs.recorder import RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.building.allowed_calls import check_calls
@@ -155,7 +158,9 @@ class GuestRun:
         guest.load_model(request)  # raises Refusal if the payload is invalid
         self._newest = request
         answer = guest.answer(request)
-        figures = [f"{name} {format_number(value)}" for name, value in guest.scores.items()]
+        figures = [
+            f"{name} {format_number(value)}" for name, value in shown_metrics(guest.scores).items()
+        ]
         if figures:
             self._run.log(events.Scores(member=self._name, metrics=guest.scores))
             self._say(f"On your held-out samples: {', '.join(figures)}")

@@ -19,7 +19,7 @@ from coterie.data.image_folder import (
     check_images,
     class_numbers,
     find_splits,
-    hold_out,
+    hold_out_distinct,
     list_labelled,
     note_doubtful,
 )
@@ -34,7 +34,9 @@ FINE_TUNING_ADAMW = "coterie.tasks.optimizers:fine_tuning_adamw"
 FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first
 
 
-def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], list[str]]:
+def image_job(
+    folder: Path, model: str, root: Path, validation: Path | None = None
+) -> tuple[dict[str, Any], list[str]]:
     """Return the keys of a job in the folder `root`, and lines that describe it.
 
     `model` is "" for a small network, the name of a pretrained model, or `module:function`.
@@ -43,20 +45,22 @@ def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], lis
         JobError: If the folder has no classes, an image is damaged, or the model is unknown.
     """
     train_folder, test_folder, notes = find_splits(folder)
+    test_folder = validation or test_folder
     warn(folder, notes)
     train = _list_and_warn(train_folder)
     classes = _classes_of(train, train_folder)
     task: dict[str, Any] = {"kind": "images", "train": relative_path(train_folder, root)}
     if test_folder is None:
         task["holdout"] = min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
-        train, test = hold_out(train, task["holdout"])
+        task["split"] = "distinct"
+        train, test = hold_out_distinct(train, task["holdout"])
     else:
         task["test"], test = relative_path(test_folder, root), _list_and_warn(test_folder)
         class_numbers(test, classes, test_folder)
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
-    warn(folder, note_doubtful([*train, *test], facts))
+    warn(folder, note_doubtful([*train, *test], facts, is_distinct=test_folder is None))
     task |= {"classes": classes, **_fit(facts), **model_keys, "jitter": 0.1, "flip": False}
     [(label, num_largest)] = Counter(image.label for image in test).most_common(1)
     lines = [

@@ -7,6 +7,9 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from coterie.runs.log.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
+from coterie.runs.log.shown_metrics import (
+    BASELINES,
+)
 
 FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event kind.
     "progress": {
@@ -53,7 +56,9 @@ def scalars(event: Event) -> dict[str, float]:
                 values = _renamed(mapping_of(tasks, task), {name: name for name in TASK_FIELDS})
                 found |= _under(f"train/{printable(task)}", values)
         case "scores":
-            found |= _under("eval", metrics_of(event))
+            found |= _under(
+                "eval", {k: v for k, v in metrics_of(event).items() if k not in BASELINES}
+            )
         case "learned":
             found |= _under(f"eval/{text_of(event, 'pupil')}", metrics_of(event))
         case "pace" | "memory":

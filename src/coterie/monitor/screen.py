@@ -34,6 +34,9 @@ from coterie.runs.log.event_text import (
     printable,
     text_of,
 )
+from coterie.runs.log.shown_metrics import (
+    shown_metrics,
+)
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
 INTERVAL_FRACTION, MAX_INTERVAL_S = 0.2, 600.0
@@ -96,10 +99,10 @@ def _format_clock(seconds: float) -> str:
 
 def loss_and_metrics(state: ScreenState) -> list[str]:
     """Describe the training loss and the latest metrics, with the targets that end the run."""
-    until = numbers_of(state.latest_event("run"), "until")
+    until = shown_metrics(numbers_of(state.latest_event("run"), "until"))
     loss = number_of(state.latest_event("progress"), "loss")
     texts = [] if loss is None else [f"loss {format_number(loss)}"]
-    for name, value in state.metrics.items():
+    for name, value in shown_metrics(state.metrics).items():
         target = f" (target {format_number(until[name])})" if name in until else ""
         texts.append(f"{name} {format_number(value)}{target}")
     return texts

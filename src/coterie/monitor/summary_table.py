@@ -19,6 +19,10 @@ from coterie.runs.log.event_text import (
     texts_of,
 )
 from coterie.runs.log.plan_text import describe_plan
+from coterie.runs.log.shown_metrics import (
+    BASELINES,
+    shown_metrics,
+)
 
 
 def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:
@@ -46,6 +50,11 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     sent_bytes = numbers_of(summary, "published_bytes")
     rows = {
         "result": [result, texts.get("seconds", "")],
+        "baseline": [
+            f"{BASELINES[name]} {format_number(value)}"
+            for name, value in metrics_of(summary).items()
+            if name in BASELINES
+        ],
         "best": [_best_text(best) for best in summary.get("best") or ()],
         "last": [last],
         "knowledge": [texts.get(name, "") for name in knowledge_keys]
@@ -66,7 +75,7 @@ def _guest_texts(summary: Event) -> list[str]:
     """Describe the range of each metric on the guests' own data, and the refused messages."""
     by_guest, values = mapping_of(summary, "guest_scores"), dict[str, list[float]]()
     for guest in by_guest:
-        for name, value in numbers_of(by_guest, guest).items():
+        for name, value in shown_metrics(numbers_of(by_guest, guest)).items():
             values.setdefault(name, []).append(value)
     texts = [f"{k} {format_number(min(v))} to {format_number(max(v))}" for k, v in values.items()]
     num_refused = number_of(summary, "refusals")
@@ -85,7 +94,8 @@ def _score_texts(summary: Event) -> tuple[str, str]:
 
 
 def _metrics_text(metrics: Mapping[str, float | None]) -> str:
-    return ", ".join(f"{k} {format_number(v)}" for k, v in metrics.items() if v is not None)
+    shown = shown_metrics({name: value for name, value in metrics.items() if value is not None})
+    return ", ".join(f"{name} {format_number(value)}" for name, value in shown.items())
 
 
 def _best_text(best: Event) -> str:

@@ -17,10 +17,20 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
-from coterie.data.image_folder import LabelledImage, class_numbers, hold_out, list_labelled
+from coterie.data.image_folder import (
+    LabelledImage,
+    class_numbers,
+    hold_out,
+    hold_out_distinct,
+    list_labelled,
+)
 from coterie.data.images import convert_image, decode_image, on_white
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
+from coterie.runs.log.shown_metrics import (
+    TRIVIAL_ACCURACY,
+)
+from coterie.tasks import tabular
 from coterie.tasks.datasets.samples import MapStyle, read_samples
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.sharing.loading import LoadedData, load_data
@@ -140,8 +150,9 @@ class ImagesTask(Supervised):
 def _read_folders(spec: ImagesSpec, root: str) -> LoadedData:
     train_folder, test_folder = Path(root, spec.train), Path(root, spec.test or spec.train)
     train = list_labelled(train_folder)[0]
+    split = hold_out_distinct if spec.split == "distinct" else hold_out
     train, test = (
-        (train, list_labelled(test_folder)[0]) if spec.test else hold_out(train, spec.holdout)
+        (train, list_labelled(test_folder)[0]) if spec.test else split(train, spec.holdout)
     )
     labels = class_numbers(train, spec.classes, train_folder)
     found = set(labels)
@@ -171,7 +182,7 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
         ImageSet(*train, data.summary["digest"], spec, augments=True),
         ImageSet(*test, "", spec, augments=False),
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
-        metrics={"accuracy": _accuracy},
+        metrics={metric: getattr(tabular, metric) for metric in (*spec.scores, TRIVIAL_ACCURACY)},
     )
 
 
@@ -182,7 +193,3 @@ def _cross_entropy(logits_BK: Tensor, labels_B: Tensor, num_classes: int) -> Ten
             f"{num_classes} classes. Give it one output for each class."
         )
     return F.cross_entropy(logits_BK, labels_B)
-
-
-def _accuracy(logits_BK: Tensor, labels_B: Tensor) -> float:
-    return (logits_BK.argmax(dim=1) == labels_B).double().mean().item()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
+from coterie.data import metrics
+
 
 def network(
     num_inputs: int, num_outputs: int, width: int = 128, depth: int = 2, dropout: float = 0.2
@@ -22,32 +24,34 @@ def network(
 
 def accuracy(predictions: Tensor, targets: Tensor) -> float:
     """Return the fraction of samples whose largest logit is that of their class."""
-    from sklearn.metrics import accuracy_score
-
-    return float(accuracy_score(targets.numpy(), predictions.argmax(dim=1).numpy()))
+    return metrics.accuracy(predictions.double().numpy(), targets.numpy())
 
 
 def balanced_accuracy(predictions: Tensor, targets: Tensor) -> float:
     """Return the mean recall of the classes that occur in the targets."""
-    from sklearn.metrics import recall_score
+    return metrics.balanced_accuracy(predictions.double().numpy(), targets.numpy())
 
-    true, predicted = targets.numpy(), predictions.argmax(dim=1).numpy()
-    return float(recall_score(true, predicted, labels=sorted(set(true)), average="macro"))
+
+def auroc(predictions: Tensor, targets: Tensor) -> float:
+    """Return the area under the ROC curve of two classes, or NaN if only one occurs."""
+    return metrics.auroc(predictions.double().numpy(), targets.numpy())
 
 
 def r2(predictions: Tensor, targets: Tensor) -> float:
     """Return the coefficient of determination, or NaN where it is undefined."""
-    from sklearn.metrics import r2_score
-
-    if len(targets) < 2 or not predictions.isfinite().all():
-        return float("nan")
-    return float(r2_score(targets.double().numpy(), predictions.double().numpy()))
+    return metrics.r2(predictions.double().numpy(), targets.numpy())
 
 
 def negative_rmse(predictions: Tensor, targets: Tensor) -> float:
     """Return minus the root mean squared error, so that higher is better."""
-    from sklearn.metrics import root_mean_squared_error
+    return -metrics.rmse(predictions.double().numpy(), targets.numpy())
 
-    if not predictions.isfinite().all():
-        return float("nan")
-    return -float(root_mean_squared_error(targets.double().numpy(), predictions.double().numpy()))
+
+def trivial_accuracy(predictions: Tensor, targets: Tensor) -> float:
+    """Return the accuracy of always predicting the most frequent target."""
+    return metrics.trivial_accuracy(targets.numpy())
+
+
+def trivial_rmse(predictions: Tensor, targets: Tensor) -> float:
+    """Return the RMSE of always predicting the mean target."""
+    return metrics.trivial_rmse(targets.numpy())

@@ -144,7 +144,7 @@ def test_of_many_classes_the_worst_are_listed():
     labels = np.arange(40)
     outputs = np.eye(40)[[*range(39), 0]]
     lines = classification_scores(outputs, labels, [f"c{n}" for n in labels], False).describe()
-    assert lines[5].split() == ["c39", "-", "0.000", "1"]
+    assert lines[6].split() == ["c39", "-", "0.000", "1"]
     assert "all 40 classes" in lines[-1]
 
 

@@ -19,6 +19,9 @@ from coterie.cli.output import (
     find_run,
     runs_in,
 )
+from coterie.runs.log.shown_metrics import (
+    shown_metrics,
+)
 
 app = typer.Typer(cls=Group, invoke_without_command=True)
 
@@ -39,7 +42,10 @@ def list_runs(
             f"{each.folder.name:<24}  {each.state:<11}  {each.num_bytes / 1e6:>9,.1f} MB  "
             f"{time.strftime('%Y-%m-%d %H:%M', time.localtime(each.changed_s))}  "
             + ("best " if each.are_best else "")
-            + ", ".join(f"{name} {format_number(value)}" for name, value in each.scores.items())
+            + ", ".join(
+                f"{name} {format_number(value)}"
+                for name, value in shown_metrics(each.scores).items()
+            )
             for each in found
         ]
         none = f"No runs in {runs}."

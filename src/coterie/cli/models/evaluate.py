@@ -82,8 +82,9 @@ def evaluate(
 ) -> None:
     """Evaluate a model on labelled data, or a policy on new episodes.
 
-    A classifier gets its accuracy, and the precision and recall of each class. A regression model
-    gets R², RMSE and MAE, and a language model its loss and perplexity.
+    A classifier gets its accuracy, the precision and recall of each class, and the AUC if there are
+    two classes. A regression model gets R², RMSE and MAE. Both are compared with a constant
+    prediction. A language model gets its loss and perplexity.
 
     A policy uses the run's best weights and does not explore. With `--json`, its result has
     `return`, `spread`, `length` and `success`, which is null if the environment does not report it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -39,11 +40,18 @@ IdColumn = Annotated[
 ]
 
 
-@expand_options(ModelOptions)
+@dataclass(frozen=True)
+class PredictOptions(ModelOptions):
+    probabilities: Annotated[
+        bool, typer.Option("--probabilities", help="Add the probability of every class.")
+    ] = False
+
+
+@expand_options(PredictOptions)
 def predict(
     source: Source,
     files: InputFiles = None,
-    options: ModelOptions = ModelOptions(),
+    options: PredictOptions = PredictOptions(),
     out: Annotated[
         Path | None,
         typer.Option(
@@ -89,7 +97,7 @@ def predict(
 def _predict(
     source: str,
     files: list[Path],
-    options: ModelOptions,
+    options: PredictOptions,
     out: Path | None,
     runs: Path,
     is_table: bool,
@@ -112,6 +120,8 @@ def _predict(
         model = options.open_model(source, runs)
         if is_table:  # A table has no fixed columns for the embeddings of tokens.
             model = getattr(model, "pooled", None) or model
+        if options.probabilities and not getattr(model, "logits", None):
+            raise JobError(f"{model.name} does not predict classes. Remove --probabilities.")
         if id_column:
             answers = predict_with_ids(model, files, id_column)
         elif files:
@@ -119,7 +129,21 @@ def _predict(
         else:
             answers = list(predict_test_samples(model, source, runs))
     check_outputs(outputs, read)
+    if options.probabilities:
+        _add_probabilities(model, answers, id_column)
     return model, answers
+
+
+def _add_probabilities(model: OpenedModel, predictions: list[Prediction], id_column: str) -> None:
+    from coterie.serving.outputs.class_predictions import (
+        PROBABILITIES,
+        PROBABILITY,
+        add_probabilities,
+    )
+
+    if id_column == PROBABILITIES or id_column.startswith(f"{PROBABILITY}_"):
+        raise JobError(f"The name {id_column} is reserved for probabilities. Rename the ID column.")
+    add_probabilities(predictions, model.class_names, getattr(model, "logits", frozenset()))
 
 
 OutPath = Annotated[

@@ -21,6 +21,9 @@ from coterie.runs.folder.find_run import EVENTS_FILE, runs_in
 from coterie.runs.folder.overview import overview_of
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_text import json_numbers, number_of, printable
+from coterie.runs.log.shown_metrics import (
+    shown_metrics,
+)
 
 MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 
@@ -78,7 +81,9 @@ def _table_row(folder: Path) -> dict[str, Any]:
     overview = overview_of(folder)
     return {
         "state": overview.state,
-        "scores": json_numbers({printable(name): v for name, v in overview.scores.items()}),
+        "scores": json_numbers(
+            {printable(name): v for name, v in shown_metrics(overview.scores).items()}
+        ),
         "are_best": overview.are_best,
         "changed_s": overview.changed_s,
         **{name: number_of(overview.progress, name) for name in ("steps", "loss", "per_s")},

@@ -21,6 +21,11 @@ from coterie.runs.log.event_text import (
     numbers_of,
     text_of,
 )
+from coterie.runs.log.shown_metrics import (
+    shown_metrics,
+    shown_name,
+    shown_value,
+)
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # Marks an interval of an agent's history in which it was absent.
@@ -42,7 +47,7 @@ def run_state(digest: Digest, is_in_use: bool) -> str:
 def sections(digest: Digest) -> dict[str, Any]:
     """Return everything that the page draws of a run, in parts that change independently."""
     return {
-        "summary": summary(digest),
+        "summary": _shown_summary(digest),
         "agents": _agents_with_history(digest),
         "marks": {"failure": digest.failures, "decision": digest.plans},
         "decisions": _decisions(digest),
@@ -51,7 +56,10 @@ def sections(digest: Digest) -> dict[str, Any]:
         "knowledge": digest.transfers.graph().as_dict(),
         "serving": digest.latest.get("serving", {}),
         "notes": digest.notes,
-        **{f"curve:{name}": _columns(series) for name, series in digest.curves.items()},
+        **{
+            f"curve:{shown_name(name)}": _shown_columns(name, series)
+            for name, series in digest.curves.items()
+        },
     }
 
 
@@ -63,7 +71,7 @@ def summary(digest: Digest) -> dict[str, Any]:
         **{name: text_of(run, name) for name in ("model", "version", "url")},
         **{name: number_of(progress, name) for name in ("loss", "per_s", "fraction", "eta_s")},
         "epochs": number_of(progress, "data_epoch"),
-        "until": numbers_of(run, "until"),
+        "until": shown_metrics(numbers_of(run, "until")),
         "may_end_sooner": bool(numbers_of(run, "until").keys() - BUDGET_KEYS),
         "best": {task: _best(event) for task, event in digest.best.items()},
         "learning_rate": number_of(progress, "learning_rate"),
@@ -81,9 +89,25 @@ def summary(digest: Digest) -> dict[str, Any]:
     }
 
 
+def _shown_summary(digest: Digest) -> dict[str, Any]:
+    found = summary(digest)
+    metrics = {shown_name(k): v and shown_value(k, v) for k, v in found["metrics"].items()}
+    return {**found, "metrics": metrics}
+
+
+def _shown_columns(name: str, series: Series) -> dict[str, Any]:
+    columns = _columns(series)
+    if shown_name(name) == name:
+        return columns
+    sources = {"mean": "mean", "low": "high", "high": "low"}
+    negated = {k: [-v for v in columns[source]] for k, source in sources.items() if columns.get(k)}
+    return {**columns, **negated, "last": columns["last"] and -columns["last"]}
+
+
 def _best(event: Event) -> dict[str, Any]:
-    numbers = {name: number_of(event, name) for name in ("value", "step")}
-    return {"metric": text_of(event, "metric"), **numbers}
+    metric, value = text_of(event, "metric"), number_of(event, "value")
+    value = value and shown_value(metric, value)
+    return {"metric": shown_name(metric), "value": value, "step": number_of(event, "step")}
 
 
 def agents(digest: Digest) -> dict[str, dict[str, Any]]:

@@ -24,6 +24,10 @@ from coterie.runs.log.event_text import (
     json_numbers,
     printable,
 )
+from coterie.runs.log.shown_metrics import (
+    shown_name,
+    shown_value,
+)
 from coterie.runs.spreadsheet_text import escape_formula
 
 NUM_DEFAULT_CURVES = 4
@@ -92,7 +96,11 @@ def choose_curves(runs: Sequence[RunCurves], wanted: Sequence[str]) -> list[str]
 
 def _matching(names: Sequence[str], pattern: str) -> list[str]:
     end = f"*/{pattern.lower().replace('[', '[[]')}"
-    if found := [name for name in names if fnmatchcase(f"/{name.lower()}", end)]:
+    if found := [
+        name
+        for name in names
+        if any(fnmatchcase(f"/{n.lower()}", end) for n in (name, shown_name(name)))
+    ]:
         return found
     ends = list(dict.fromkeys(name.rpartition("/")[2] for name in names))
     similar = get_close_matches(pattern, [*ends, *names], n=1)
@@ -117,13 +125,16 @@ def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
 def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
     """Format the runs' progress, last values and differing settings, with one column per run."""
     keys = differing([run.settings for run in runs])
-    columns = [["", *map(printable, keys), "steps", "time", *names]] + [
+    columns = [["", *map(printable, keys), "steps", "time", *map(shown_name, names)]] + [
         [
             run.name,
             *(printable(run.settings.get(key, BLANK)) for key in keys),
             f"{run.end.step:,}",
             format_duration(run.end.elapsed_s),
-            *(format_number(run.points[n][-1].value) if n in run.points else BLANK for n in names),
+            *(
+                format_number(shown_value(n, run.points[n][-1].value)) if n in run.points else BLANK
+                for n in names
+            ),
         ]
         for run in runs
     ]

@@ -17,6 +17,10 @@ from coterie.monitor.curves import Point
 from coterie.monitor.plots.comparison import RunCurves
 from coterie.monitor.settings import differing
 from coterie.runs.log.event_text import BLANK, printable
+from coterie.runs.log.shown_metrics import (
+    shown_name,
+    shown_value,
+)
 
 MAX_CURVES, MAX_RUNS = 16, 40
 MAX_POINTS = 300  # A line with more points is averaged.
@@ -54,8 +58,11 @@ def draw(runs: Sequence[RunCurves], names: Sequence[str]) -> CurvesFigure:
     for name, row in zip(names, grid, strict=True):
         for run, style in zip(runs, styles, strict=True):
             if points := run.points.get(name):
-                _draw_curve(row, points, unit_s, style)
-        row[0].set_title(name, loc="left", fontsize="medium", weight="bold", parse_math=False)
+                shown = [point._replace(value=shown_value(name, point.value)) for point in points]
+                _draw_curve(row, shown, unit_s, style)
+        row[0].set_title(
+            shown_name(name), loc="left", fontsize="medium", weight="bold", parse_math=False
+        )
         low, high = row[0].dataLim.intervaly
         if name.endswith("loss") and 0 < LOG_RATIO * low < high:
             row[0].set_yscale("log")

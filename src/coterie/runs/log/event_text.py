@@ -21,6 +21,10 @@ from coterie.runs.log.plan_text import (
     strategy_name,
     with_strategy_names,
 )
+from coterie.runs.log.shown_metrics import (
+    shown_name,
+    shown_value,
+)
 
 Event = Mapping[str, Any]
 EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run.
@@ -261,7 +265,8 @@ def describe_best(best: Event) -> str:
     >>> describe_best({"metric": "accuracy", "value": 0.97, "step": 1200, "epochs": 2})
     'accuracy 0.97 at step 1,200'
     """
-    score = f"{text_of(best, 'metric')} {format_number(number_of(best, 'value'))}"
+    metric, value = text_of(best, "metric"), number_of(best, "value")
+    score = f"{shown_name(metric)} {format_number(value and shown_value(metric, value))}"
     step = number_of(best, "step")
     return score if step is None else f"{score} at step {format_number(step)}"
 
@@ -294,7 +299,7 @@ def _format_limit(name: str, limit: float) -> str:
     from coterie.runs.limits import BUDGET_KEYS  # This loads pydantic, which would slow `--help`.
 
     if name not in BUDGET_KEYS:
-        return f"{name} {limit:g}"
+        return f"{shown_name(name)} {shown_value(name, limit):g}"
     return f"{limit:,.10g} {name.removesuffix('s') if limit == 1 else name}"
 
 

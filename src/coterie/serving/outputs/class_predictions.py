@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-PREDICTION, PROBABILITY = "prediction", "probability"
+PREDICTION, PROBABILITY, PROBABILITIES = "prediction", "probability", "probabilities"
 
 Prediction = dict[str, Any]
 
@@ -37,6 +37,19 @@ def describe_outputs(
     values = {name: output.tolist() for name, output in outputs.items()}
     for sample in range(len(next(iter(outputs.values())))):
         yield {name: column[sample] for name, column in (chosen | values).items()}
+
+
+def add_probabilities(
+    predictions: list[Prediction], class_names: tuple[str, ...], logits: frozenset[str]
+) -> None:
+    """Add the probability of every class to predictions from `describe_outputs`."""
+    for name in sorted(logits) if predictions else ():
+        probabilities_BC = softmax(np.array([each[name] for each in predictions]))
+        num_classes = probabilities_BC.shape[1]
+        names = class_names if len(class_names) == num_classes else [*map(str, range(num_classes))]
+        prefix = f"{name}_" if f"{name}_{PREDICTION}" in predictions[0] else ""
+        for each, row in zip(predictions, probabilities_BC.tolist(), strict=True):
+            each[prefix + PROBABILITIES] = dict(zip(names, row, strict=True))
 
 
 def softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:

@@ -34,6 +34,7 @@ from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.models.torch_model import TorchModel, as_array
 from coterie.serving.outputs.class_predictions import (
     PREDICTION,
+    PROBABILITIES,
     PROBABILITY,
     Prediction,
     describe_outputs,
@@ -123,7 +124,11 @@ def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:
 def _cells(prediction: Prediction) -> Iterator[tuple[str, Any]]:
     """Yield the column names and values of a row, without the logits of a predicted class."""
     for name, value in prediction.items():
-        if not isinstance(value, list):
+        if name.endswith(PROBABILITIES) and isinstance(value, dict):
+            prefix = name.removesuffix(PROBABILITIES) + PROBABILITY
+            for label, number in value.items():
+                yield f"{prefix}_{label}", None if math.isnan(number) else f"{number:.6g}"
+        elif not isinstance(value, list):
             is_probability = name.endswith(PROBABILITY) and isinstance(value, float)
             yield name, f"{value:.6g}" if is_probability else value
         elif not {PREDICTION, f"{name}_{PREDICTION}"} & prediction.keys():

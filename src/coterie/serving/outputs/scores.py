@@ -14,6 +14,21 @@ from numpy.typing import NDArray
 from scipy.special import log_softmax
 
 from coterie.config.task_specs import TEST_LOSS
+from coterie.data.metrics import (
+    accuracy,
+    auroc,
+    balanced_accuracy,
+    r2,
+    rmse,
+    trivial_accuracy,
+    trivial_rmse,
+)
+from coterie.runs.log.shown_metrics import (
+    BASELINES,
+    TRIVIAL_ACCURACY,
+    TRIVIAL_RMSE,
+    shown_metrics,
+)
 
 MAX_SHOWN_CLASSES = 30
 
@@ -37,7 +52,9 @@ class Scores:
 
     def describe(self) -> list[str]:
         """Return the lines of a report. Of many classes, it lists those with the lowest recall."""
-        values = {name: f"{value:.5g}" for name, value in self.metrics.items()}
+        values = {name: f"{value:.5g}" for name, value in shown_metrics(self.metrics).items()}
+        for name in BASELINES.keys() & self.metrics.keys():
+            values["baseline"] = f"{BASELINES[name]} {self.metrics[name]:.5g}"
         values |= {name: f"{count:,}" for name, count in self.counts.items()}
         lines = [f"{name:<{max(map(len, values))}}  {text}" for name, text in values.items()]
         shown = [*self.classes.items()]
@@ -68,7 +85,7 @@ def classification_scores(
     >>> found.metrics["balanced_accuracy"], found.classes["a"]
     (0.75, ClassScores(precision=0.5, recall=1.0, samples=1))
     """
-    from sklearn.metrics import accuracy_score, precision_recall_fscore_support
+    from sklearn.metrics import precision_recall_fscore_support
 
     predicted_S = outputs_SK.argmax(axis=1)
     occurring = np.union1d(labels_S, predicted_S)
@@ -76,9 +93,12 @@ def classification_scores(
         labels_S, predicted_S, labels=occurring, zero_division=np.nan
     )
     metrics = {
-        "accuracy": float(accuracy_score(labels_S, predicted_S)),
-        "balanced_accuracy": float(np.nanmean(recalls)),
+        "accuracy": accuracy(outputs_SK, labels_S),
+        "balanced_accuracy": balanced_accuracy(outputs_SK, labels_S),
+        TRIVIAL_ACCURACY: trivial_accuracy(labels_S),
     }
+    if len(classes) == 2 and np.ptp(labels_S):
+        metrics["auroc"] = auroc(outputs_SK, labels_S)
     if are_logits:
         log_probabilities_SK = log_softmax(outputs_SK.astype(np.float64), axis=1)
         metrics[TEST_LOSS] = -float(log_probabilities_SK[range(len(labels_S)), labels_S].mean())
@@ -99,12 +119,10 @@ def regression_scores(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> Scores
     """Score predicted numbers. R² is left out if all labels are equal, because it is undefined.
 
     >>> regression_scores(np.array([0.0, 3.0]), np.array([1.0, 2.0])).metrics
-    {'r2': -3.0, 'rmse': 1.0, 'mae': 1.0}
+    {'r2': -3.0, 'rmse': 1.0, 'mae': 1.0, 'trivial_rmse': 0.5}
     """
-    from sklearn.metrics import mean_absolute_error, r2_score, root_mean_squared_error
-
-    pair = labels_S.astype(np.float64), outputs_S.astype(np.float64)
-    metrics = {"r2": float(r2_score(*pair))} if np.ptp(labels_S) else {}
-    metrics["rmse"] = float(root_mean_squared_error(*pair))
-    metrics["mae"] = float(mean_absolute_error(*pair))
+    metrics = {"r2": r2(outputs_S, labels_S)} if np.ptp(labels_S) else {}
+    metrics["rmse"] = rmse(outputs_S, labels_S)
+    metrics["mae"] = float(np.abs(outputs_S.astype(np.float64) - labels_S).mean())
+    metrics[TRIVIAL_RMSE] = trivial_rmse(labels_S)
     return Scores(metrics, {"samples": len(labels_S)})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import importlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,6 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.column_spec import is_compact
-from coterie.config.installed import require_package
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.records import read_records
@@ -28,15 +26,18 @@ from coterie.data.table_encoding import (
 )
 from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError
+from coterie.runs.log.shown_metrics import (
+    TRIVIAL_ACCURACY,
+    TRIVIAL_RMSE,
+)
+from coterie.tasks import tabular
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_features import TableFeatures, load_encoder
-from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
 
-METRICS = {metric.__name__: metric for metric in (accuracy, balanced_accuracy, r2, negative_rmse)}
 REMEDY = "Correct the file, or add the value to the job file."
 
 
@@ -86,11 +87,10 @@ def _standardised_mse(predictions: Tensor, targets: Tensor, std: float) -> Tenso
     return F.mse_loss(predictions / std, targets / std)
 
 
-def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> Supervised:
+def table_task(
+    name: str, spec: TableSpec, root: str, train: Any, test: Any, baseline: str = ""
+) -> Supervised:
     """Build the task on datasets that are already encoded."""
-    require_package("sklearn", "a table task", "tables")
-    # Importing it in the first evaluation would stall every agent, and distort the measured speed.
-    importlib.import_module("sklearn.metrics")
     mse = functools.partial(_standardised_mse, std=spec.label_std)
     return EncodedTableTask(
         name,
@@ -98,7 +98,7 @@ def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> 
         train,
         test,
         F.cross_entropy if spec.classes else mse,
-        metrics={metric: METRICS[metric] for metric in spec.scores},
+        metrics={metric: getattr(tabular, metric) for metric in (*spec.scores, baseline) if metric},
     )
 
 
@@ -110,7 +110,10 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
         return LoadedData(datasets, {"digest": _digest(datasets[0])})
 
     data = load_data(f"{spec.train} for {name}", read)
-    task = table_task(name, spec, root, *data.datasets)
+    train, test = data.datasets
+    task = table_task(
+        name, spec, root, train, test, TRIVIAL_ACCURACY if spec.classes else TRIVIAL_RMSE
+    )
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     return task
 

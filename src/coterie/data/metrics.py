@@ -1,0 +1,59 @@
+"""The metrics that training and `coterie evaluate` share. They need all samples at once.
+
+Shape suffixes: S is the number of samples, and K the number of classes.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+def accuracy(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:
+    """Return the fraction of samples whose largest output is that of their class."""
+    return float((outputs_SK.argmax(axis=1) == labels_S).mean())
+
+
+def balanced_accuracy(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:
+    """Return the mean recall of the classes that occur in the labels."""
+    counts_K = np.bincount(labels_S)
+    correct_K = np.bincount(labels_S, outputs_SK.argmax(axis=1) == labels_S)
+    return float((correct_K[counts_K > 0] / counts_K[counts_K > 0]).mean())
+
+
+def auroc(outputs_SK: NDArray[Any], labels_S: NDArray[Any]) -> float:
+    """Return the area under the ROC curve of two classes, or NaN if only one occurs."""
+    # Probabilities would round to 1 for confident predictions, and lose their order.
+    margins_S = outputs_SK[:, 1].astype(np.float64) - outputs_SK[:, 0]
+    negatives, positives = (np.sort(margins_S[labels_S == label]) for label in (0, 1))
+    if not (num_pairs := len(negatives) * len(positives)) or np.isnan(margins_S).any():
+        return math.nan
+    below, not_above = negatives.searchsorted(positives), negatives.searchsorted(positives, "right")
+    return float((below + not_above).sum() / (2 * num_pairs))
+
+
+def rmse(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> float:
+    """Return the root mean squared error, or NaN if an output is not finite."""
+    errors_S = outputs_S.astype(np.float64).ravel() - labels_S.ravel()
+    return math.sqrt(np.square(errors_S).mean()) if np.isfinite(errors_S).all() else math.nan
+
+
+def r2(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> float:
+    """Return the coefficient of determination. Constant labels give 1 or 0, as in scikit-learn."""
+    error, spread = rmse(outputs_S, labels_S), trivial_rmse(labels_S)
+    if len(labels_S) < 2 or math.isnan(error):
+        return math.nan
+    return 1 - (error / spread) ** 2 if spread else float(error == 0)
+
+
+def trivial_accuracy(labels_S: NDArray[Any]) -> float:
+    """Return the accuracy of always predicting the most frequent of these labels."""
+    return float(np.bincount(labels_S).max() / len(labels_S))
+
+
+def trivial_rmse(labels_S: NDArray[Any]) -> float:
+    """Return the RMSE of always predicting the mean of these labels."""
+    return float(labels_S.astype(np.float64).std())

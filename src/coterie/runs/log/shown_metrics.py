@@ -1,0 +1,36 @@
+"""Decides how metrics appear on screens. Logs, JSON output and job files keep their own names."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+# The scores of the best constant prediction, which built-in tasks report among their metrics.
+TRIVIAL_ACCURACY, TRIVIAL_RMSE = "trivial_accuracy", "trivial_rmse"
+BASELINES = {
+    TRIVIAL_ACCURACY: "always predicting the most frequent class has an accuracy of",
+    TRIVIAL_RMSE: "always predicting the mean has an rmse of",
+}
+
+
+def shown_name(name: str) -> str:
+    """Return the name of a metric or curve on screens.
+
+    >>> shown_name("eval/negative_rmse"), shown_name("negative_recall")
+    ('eval/rmse', 'negative_recall')
+    """
+    group, slash, metric = name.rpartition("/")
+    return f"{group}{slash}rmse" if metric == "negative_rmse" else name
+
+
+def shown_value(name: str, value: float) -> float:
+    """Return the value that belongs to `shown_name`."""
+    return value if shown_name(name) == name else 0.0 - value
+
+
+def shown_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return a model's own metrics, with errors as positive numbers.
+
+    >>> shown_metrics({"r2": -0.5, "negative_rmse": -3.0, "trivial_rmse": 2.0})
+    {'r2': -0.5, 'rmse': 3.0}
+    """
+    return {shown_name(k): shown_value(k, v) for k, v in metrics.items() if k not in BASELINES}
