@@ -7,6 +7,7 @@ import os
 import torch
 
 import coterie
+from coterie.config.data_names import listed
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
@@ -92,12 +93,12 @@ def describe_work(job: Job) -> str:
     elif isinstance(job.task, ReinforcementSpec):
         work = f"trains a policy in {job.task.environment_name}"
     elif isinstance(job.task, LanguageModelSpec):
-        work = f"fine-tunes {job.task.model} on {job.task.train}"
+        work = f"fine-tunes {job.task.model} on {', '.join(listed(job.task.train))}"
     elif isinstance(job.task, ImagesSpec):
         model = job.task.model.call if job.task.model else job.task.pretrained
         work = f"trains {model or 'a small network'} on the images in {job.task.train}"
     elif isinstance(job.task, TableSpec):
-        work = f"trains {job.task.model.call} on {job.task.train}"
+        work = f"trains {job.task.model.call} on {', '.join(listed(job.task.train))}"
     else:
         assert job.task is not None
         work = f"trains {job.task.model.call} on {job.task.train.call}"

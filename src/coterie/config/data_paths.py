@@ -3,37 +3,47 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection
 from pathlib import Path
 
+from coterie.config.data_names import is_on_hub, listed, split_part
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 
+HUB_PERMISSION = "hub-datasets"  # No module has this name, so allowing it allows no calls.
 
-def data_paths(job: Job) -> dict[str, str]:
-    """Return the data files and folders of a built-in task by their keys."""
+
+def data_paths(job: Job) -> dict[str, list[str]]:
+    """Return the names of a built-in task's data by their keys."""
     if not isinstance(job.task, LanguageModelSpec | TableSpec | ImagesSpec):
         return {}
     values = job.task.model_dump(include={"train", "validation", "test"})
-    return {key: value for key, value in values.items() if isinstance(value, str)}
+    return {key: listed(value) for key, value in values.items() if isinstance(value, str | list)}
 
 
-def paths_outside_root(job: Job) -> list[str]:
-    """Return the data paths that are not below the job's root."""
+def paths_outside_root(job: Job, allowed_modules: Collection[str] = ()) -> list[str]:
+    """Return the names of data that is not below the job's root.
+
+    The Hub counts unless it is allowed, since this machine's token may open private datasets.
+    """
     root = os.path.abspath(job.root)
-    return [
-        name
-        for name in data_paths(job).values()
-        if not Path(os.path.abspath(Path(root, name))).is_relative_to(root)
-    ]
+
+    def is_outside(name: str) -> bool:
+        if is_on_hub(name):
+            return HUB_PERMISSION not in allowed_modules
+        paths = (Path(os.path.abspath(Path(root, each))) for each in (name, split_part(name)[0]))
+        return not all(path.is_relative_to(root) for path in paths)
+
+    return [name for names in data_paths(job).values() for name in names if is_outside(name)]
 
 
 def with_data_below_root(job: Job) -> Job:
     """Return the job for agents that read no data, but would refuse a path outside their root."""
     moved = {
-        key: Path(key, Path(name).name).as_posix()
-        for key, name in data_paths(job).items()
-        if Path(name).anchor or ".." in Path(name).parts
+        key: Path(key, Path(names[0]).name).as_posix()
+        for key, names in data_paths(job).items()
+        if any(is_on_hub(name) or Path(name).anchor or ".." in Path(name).parts for name in names)
     }
     return job.model_copy(update={"task": job.task and job.task.model_copy(update=moved)})

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from coterie.config.column_spec import ColumnSpec, DecimalMark, Name, Number, check_unique
+from coterie.config.data_names import DataNames
 from coterie.config.fields import CallableRef, JobSection, Positive
 from coterie.errors import JobError
 
@@ -24,9 +25,10 @@ class TableSpec(JobSection):
 
     kind: Literal["table"] = "table"
     """Selects a task that trains on a table."""
-    train: str
-    """The CSV or Parquet file with the training data, relative to `root`."""
-    test: str | None = None
+    train: DataNames
+    """The training data: a file or pattern relative to `root`, a dataset on the Hub, or a list of
+    these."""
+    test: DataNames | None = None
     """The file on which the model is evaluated. By default a part of `train` is held out."""
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of `train` that is held out if there is no `test`."""

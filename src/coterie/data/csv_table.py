@@ -40,6 +40,7 @@ TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
 SKIPPED_AS_TOTAL = " is skipped as a total of the rows above."
+READ_AS_SAMPLE = " is read as a sample, as it is not a total."
 REPEATED_HEADER = "The header is repeated, and is read as a sample"
 READING_ROWS = "Reading the rows"
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
@@ -632,7 +633,7 @@ def without_totals(
                 notes.append(f"Line {number} ({label!r}){SKIPPED_AS_TOTAL}")
                 group_start = len(samples)
                 continue
-            notes.append(f"Line {number} ({label!r}) is read as a sample, as it is not a total.")
+            notes.append(f"Line {number} ({label!r}){READ_AS_SAMPLE}")
             num_doubts += 1
         samples.append((number, row))
     return samples, tuple(notes)

@@ -27,6 +27,7 @@ from coterie.data.data_file import EXCEL, DataFile
 from coterie.data.data_file import PARQUET as PARQUET
 from coterie.data.joined_tables import join_tables
 from coterie.data.json_samples import JsonSamples, parse_json
+from coterie.data.kept_tables import kept_table
 from coterie.data.sources import Data, files_of, reading
 from coterie.errors import JobError, quoted
 from coterie.runs.log.event_text import join_some
@@ -56,7 +57,7 @@ def read_records(
             return _read_json(file, lambda _: names)
         return _parse_table(file, file.read_bytes(), names, known, select)
 
-    return _read_each(data, read)
+    return kept_table(data, names) or _read_each(data, read)
 
 
 def read_all_columns(data: Data, needed: Sequence[str], choose: Choose) -> CsvTable:

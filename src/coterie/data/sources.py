@@ -7,7 +7,7 @@ import hashlib
 import os
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,6 +43,15 @@ class DataSource:
         return join_some([n if is_on_hub(n) else str(self.root / n) for n in self.names], ", ")
 
     @property
+    def path(self) -> Path:
+        """The first name as a path, which is how a job file or a folder is given."""
+        return self.root / self.names[0]
+
+    def is_dir(self) -> bool:
+        """Check whether the source is a single folder."""
+        return len(self.names) == 1 and self.path.is_dir()
+
+    @property
     def stem(self) -> str:
         """The first name, without its folder and suffixes."""
         if is_on_hub(name := self.names[0]):
@@ -65,6 +74,20 @@ class DataSource:
             return all(file.path.exists() for name in local for file in self._expand(name))
         except JobError:
             return False
+
+    def overlaps(self, other: DataSource) -> bool:
+        """Check whether two sources share a file or a split, without downloading either."""
+        return not self._identities().isdisjoint(other._identities())
+
+    def _identities(self) -> set[object]:
+        found: set[object] = set()
+        for name in self.names:
+            with suppress(JobError):
+                if is_on_hub(name):
+                    found.add(re.sub("@[^#]*", "", name) + "#train" * ("#" not in name))
+                else:
+                    found |= {(file.path.resolve(), file.part) for file in self._expand(name)}
+        return found
 
     def _expand(self, name: str) -> list[DataFile]:
         if is_on_hub(name):

@@ -365,7 +365,7 @@ def _accept(
 def _may_read_data(settings: JoinSettings, job: dict[str, Any]) -> bool:
     """Return whether the job's data paths may be opened on this machine."""
     trusts_run = settings.accepts_code or EVERY_MODULE in settings.allowed_modules
-    return trusts_run or not paths_outside_root(parse_job(job))
+    return trusts_run or not paths_outside_root(parse_job(job), settings.allowed_modules)
 
 
 def _code_folder(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,8 +10,10 @@ from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.data.csv_table import find_columns, list_columns
+from coterie.data.kept_tables import keep_table
 from coterie.data.records import read_all_columns
 from coterie.data.sample_files import reading
+from coterie.data.sources import DataSource
 from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
 from coterie.errors import JobError
 from coterie.launch.table_schema import describe_schema, with_encoder
@@ -30,7 +31,7 @@ class SchemaOptions:
 
 
 def table_job(
-    path: Path,
+    path: Path | DataSource,
     root: Path,
     label: str,
     ignored: Sequence[str],
@@ -53,10 +54,10 @@ def table_job(
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
         fitted = fit_table(table, table.names[-1], is_classification, schema.date_order)
-    file = Path(os.path.relpath(path.parent.resolve() / path.name, root.resolve()))
-    file = path if path.is_absolute() and ".." in file.parts else file
+    keep_table(path, table, table.names[-1])
+    train = DataSource.of(path).job_value(root)
     model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
-    task = {"kind": "table", "train": file.as_posix(), "holdout": HOLDOUT, "model": model}
+    task = {"kind": "table", "train": train, "holdout": HOLDOUT, "model": model}
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if schema.model:
         values = with_encoder(values, table, schema.model, root)

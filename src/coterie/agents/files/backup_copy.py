@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.agents.files.models import ModelReceiver
+from coterie.config.data_names import DataNames, split_part
 from coterie.config.data_paths import data_paths
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
@@ -17,6 +18,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources, write_sources
 from coterie.data.pretrained.model_files import SENDABLE_FILES, names_own_code
 from coterie.data.pretrained.received_models import write_origin
+from coterie.data.sources import DataSource
 from coterie.errors import JobError
 from coterie.runs.folder.backup_folder import (
     CODE_FILES,
@@ -86,11 +88,13 @@ class BackupCopy:
         model, data = self._copy_base_model(), self._copy_data()
         needs_own_files = read_sources(job) or None in model.values() or not data
         root = Path(job.root) if needs_own_files and not self._code else inputs
-        paths = {
-            key: (path.relative_to(root) if path.is_relative_to(root) else path).as_posix()
-            for key, path in (model | data).items()
-            if path
-        }
+
+        def relative(path: Path) -> str:
+            return (path.relative_to(root) if path.is_relative_to(root) else path).as_posix()
+
+        paths: dict[str, DataNames] = {key: relative(path) for key, path in model.items() if path}
+        for key, own in data.items():
+            paths[key] = relative(own[0]) if len(own) == 1 else [*map(relative, own)]
         moved = portable_job(job, INPUTS if root == inputs else str(root), paths)
         return moved, _describe_missing(moved, root, has_model=None not in model.values())
 
@@ -125,24 +129,25 @@ class BackupCopy:
             self._kept_models.add((source, folder))
         return folder
 
-    def _copy_data(self) -> dict[str, Path]:
+    def _copy_data(self) -> dict[str, list[Path]]:
         if not (self._job.share_data and (keys := data_paths(self._job))):
             return {}
-        files, folder = self._listing(messages.DATA_LISTING).files, self.folder.inputs / DATA
+        listing, folder = self._listing(messages.DATA_LISTING), self.folder.inputs / DATA
+        files, names = listing.files, [n for own in listing.data_names.values() for n in own]
+        _refuse([n for n in names if ".." in Path(n).parts or not {n, split_part(n)[0]} & {*files}])
         _refuse([n for n in files if CODE_FILES.fullmatch(n) or n.partition("/")[0] not in keys])
         Download(self._request_block, folder, "the data for the backup", DISK_REMEDY).run(files)
         for path in folder.rglob("*"):  # The owner may have removed images before a resume.
             if path.is_file() and path.relative_to(folder).as_posix() not in files:
                 path.unlink()
-        copied = {name.partition("/")[0]: Path(folder, *name.split("/")[:2]) for name in files}
-        return {key: copied.get(key, folder / key) for key in keys}
+        return {k: [folder / n for n in listing.data_names.get(k) or [f"{k}/images"]] for k in keys}
 
     def _listing(self, service: str) -> BackupListing:
         return BackupListing.decode(self._client.request(service, b"").result())
 
 
 def _describe_missing(job: Job, root: Path, has_model: bool) -> str:
-    paths = [root / name for name in data_paths(job).values()]
+    paths = [DataSource.of(name, root) for names in data_paths(job).values() for name in names]
     if absent := [str(path) for path in paths if not path.exists()]:
         return f"the data. Start the run with --share-data, or copy it to {', '.join(absent)}."
     if not has_model:

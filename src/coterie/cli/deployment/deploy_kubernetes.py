@@ -10,6 +10,8 @@ from pathlib import Path
 from coterie import __version__
 from coterie.cli.deployment.deploy_options import KubernetesOptions
 from coterie.cli.protect_inputs import check_outputs
+from coterie.config.data_names import is_on_hub
+from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
@@ -124,8 +126,12 @@ def _check_local_files(job: Job, options: KubernetesOptions) -> None:
     """Refuse a language model's files beside the job, which a ConfigMap of code leaves out."""
     if not isinstance(job.task, LanguageModelSpec) or options.code != "files":
         return
-    for key, path in (("model", job.task.model), ("train", job.task.train)):
-        if isinstance(path, str) and not Path(path).is_absolute() and Path(job.root, path).exists():
+    from coterie.data.sources import DataSource
+
+    named = {"model": [job.task.model], **data_paths(job)}
+    for key, path in ((key, path) for key, paths in named.items() for path in paths):
+        is_relative = not is_on_hub(path) and not Path(path).is_absolute()
+        if is_relative and DataSource.of(path, job.root).exists():
             raise JobError(
                 f"`task.{key}` names {path} in the job's folder, but the pods get only its Python "
                 "files. Pass --code image or --code volume:CLAIM, or name a path below --data."

@@ -67,10 +67,10 @@ class EvaluateOptions(ModelOptions):
 @expand_options(EvaluateOptions)
 def evaluate(
     run: RunName,
-    file: Annotated[
-        Path | None,
+    files: Annotated[
+        list[Path] | None,
         typer.Argument(
-            metavar="[FILE]",
+            metavar="[FILE]...",
             help="A labelled table, a folder with a subfolder of images for each class, or a file "
             "of conversations. Leave it out for a reinforcement learning run.",
         ),
@@ -94,15 +94,16 @@ def evaluate(
     """
     with command_output(as_json) as write_output:
         warn_if_newer_run(run, runs)
-        if file is None:
+        if not files:
             options.reject(FILE_OPTIONS, "if a labelled file is given")
             write_output(*_play_episodes(run, options, runs))
         else:
             options.reject(EPISODE_OPTIONS, "to episodes, not to a file")
-            write_output(*_score_file(run, file, options, runs))
+            write_output(*_score_file(run, files, options, runs))
 
 
-def _score_file(run: str, file: Path, options: EvaluateOptions, runs: Path) -> Report:
+def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Path) -> Report:
+    from coterie.data.sources import DataSource
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source
     from coterie.serving.outputs.evaluate_file import evaluate_file
@@ -111,7 +112,7 @@ def _score_file(run: str, file: Path, options: EvaluateOptions, runs: Path) -> R
     trained = load_trained(
         source, options.step, device=options.device or None, model=options.model or None
     )
-    scores = evaluate_file(trained, file, options.label, options.use_keys)
+    scores = evaluate_file(trained, DataSource.of(files), options.label, options.use_keys)
     found = {"model": source.name, "version": trained.version, **scores.metrics, **scores.counts}
     if scores.classes:
         found["classes"] = {name: asdict(each) for name, each in scores.classes.items()}

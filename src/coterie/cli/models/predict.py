@@ -24,7 +24,8 @@ InputFiles = Annotated[
     list[Path] | None,
     typer.Argument(
         metavar="FILE",
-        help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
+        help="The inputs: .npy, .npz, .csv, .xlsx, .parquet, .json, .jsonl or .txt files, "
+        "which may be compressed, a dataset on the Hub, images, "
         "or a folder of images. Defaults to ten samples of the run's test set.",
     ),
 ]
@@ -105,6 +106,7 @@ def _predict(
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
     from coterie.data.images import list_images
+    from coterie.data.sources import files_of
     from coterie.serving.inputs.input_forms import read_files
     from coterie.serving.loading.source import Source as ModelSource
     from coterie.serving.outputs.predictions import (
@@ -114,7 +116,8 @@ def _predict(
     )
 
     outputs = [out] if out is not None else []
-    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [p])]
+    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [])]
+    samples += [file.path for path in files for file in files_of(path)]
     check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
     with recording_reads() as read:
         model = options.open_model(source, runs)

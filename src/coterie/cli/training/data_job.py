@@ -9,15 +9,29 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 
-TABLE_SUFFIXES = (".csv", ".tsv", ".parquet")
-UNSUPPORTED_SUFFIXES = (".xlsx", ".xls", ".ods", ".gz")  # These are never job files.
+if TYPE_CHECKING:
+    from coterie.data.sources import DataSource
+
+TABLE_SUFFIXES = (
+    ".csv",
+    ".tsv",
+    ".parquet",
+    ".xlsx",
+    ".jsonl",
+    ".gz",
+    ".bz2",
+    ".xz",
+    ".zst",
+    ".zip",
+)
+UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
 
 
 class Objective(StrEnum):
@@ -68,8 +82,23 @@ class DataOptions:
         ),
     ] = ""
 
-    def is_data(self, path: Path) -> bool:
-        """Check whether a path names data. Raise JobError for an option that does not apply."""
+    def is_data(self, source: DataSource) -> bool:
+        """Check whether the arguments name data. Raise JobError for an option that does not fit."""
+        from coterie.config.data_names import is_on_hub, split_part
+
+        found = {
+            name: is_on_hub(name) or self._is_data(Path(split_part(name)[0]))
+            for name in source.names
+        }
+        others = [name for name, is_data in found.items() if not is_data or os.path.isdir(name)]
+        if others and len(source.names) > 1:
+            raise JobError(
+                f"Only tables can be combined, and {others[0]} is not one. Name one job file, one "
+                "folder of images, or several tables."
+            )
+        return all(found.values())
+
+    def _is_data(self, path: Path) -> bool:
         is_yaml = path.suffix.lower() in (".yaml", ".yml")
         # A job file may have any name, so a .txt file is a table only if a label is named.
         has_table_name = path.suffix.lower() in (*TABLE_SUFFIXES, *UNSUPPORTED_SUFFIXES)
@@ -87,12 +116,12 @@ class DataOptions:
             )
         return is_table or path.is_dir()
 
-    def job_values(self, data: Path, root: Path) -> tuple[dict[str, Any], list[str]]:
+    def job_values(self, data: DataSource, root: Path) -> tuple[dict[str, Any], list[str]]:
         """Return the keys of a job in the folder `root` for this data, and lines to show."""
         if data.is_dir():
             from coterie.launch.image_job import image_job
 
-            return image_job(data, self.model, root)
+            return image_job(data.path, self.model, root)
         from coterie.launch.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
@@ -103,7 +132,7 @@ class DataOptions:
 
 
 def write_data_job(
-    data: Path, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
+    data: DataSource, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
 ) -> Path:
     """Write a job file for the data into the working directory, and return its path."""
     values, lines = options.job_values(data, Path())
@@ -131,11 +160,14 @@ def write_numbered_job(values: dict[str, Any], overrides: Sequence[str]) -> Path
     return path
 
 
-def job_name(data: Path) -> str:
+def job_name(data: Path | DataSource) -> str:
     """Return a valid run name that resembles the name of a file or folder.
 
     >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
     ('My-people-2', 'model')
     """
-    stem = data.resolve().name if data.is_dir() else data.stem
+    from coterie.data.sources import DataSource
+
+    source = DataSource.of(data)
+    stem = source.path.resolve().name if source.is_dir() else source.stem
     return re.sub(r"[^A-Za-z0-9_]+", "-", stem).strip("-_")[:56] or "model"

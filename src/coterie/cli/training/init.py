@@ -20,6 +20,7 @@ from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
+    from coterie.data.sources import DataSource
 
 PACKAGE = Path(__file__).resolve().parents[2]
 
@@ -40,7 +41,7 @@ TaskOption = Annotated[
         metavar="MODULE[:MODEL]",
         help="The module or file that defines `model`, `train_set` and `test_set`. Write "
         "`nets:Small` if the model has another name. The module is created if it does "
-        "not exist. A CSV or Parquet table with `--label` needs no module.",
+        "not exist. A table with `--label` needs no module.",
         show_default="my_task",
     ),
 ]
@@ -58,12 +59,14 @@ KindOption = Annotated[
 
 @expand_options(DataOptions)
 def init(
-    path: Annotated[
-        Path,
+    paths: Annotated[
+        list[Path] | None,
         typer.Argument(
-            metavar="JOB.yaml|DATA", help="The job file to write, or the data to write it for."
+            metavar="JOB.yaml|DATA",
+            help="The job file to write, or the data to write it for.",
+            show_default="job.yaml",
         ),
-    ] = Path("job.yaml"),
+    ] = None,
     task: TaskOption = "",
     data_options: DataOptions = DataOptions(),
     kind: KindOption = (InitKind.SUPERVISED),
@@ -89,7 +92,8 @@ def init(
         coterie init pole.yaml --kind reinforcement
     """
     with command_output(as_json) as write_output:
-        data = _find_data(path, task, kind, data_options)
+        path, *others = paths or [Path("job.yaml")]
+        data = _find_data(path, others, task, kind, data_options)
         if data is None:
             write = _write_agent if kind is InitKind.REINFORCEMENT else _write_supervised
             job, text = write(path, task, overrides or (), schema)
@@ -103,9 +107,13 @@ def init(
         )
 
 
-def _find_data(path: Path, task: str, kind: InitKind, options: DataOptions) -> Path | None:
+def _find_data(
+    path: Path, others: Sequence[Path], task: str, kind: InitKind, options: DataOptions
+) -> DataSource | None:
     """Return the data that the argument or `--task` names, or None for a task in Python."""
-    data = Path(task) if task else path
+    from coterie.data.sources import DataSource
+
+    data = DataSource.of([task or path, *others])
     # A module often has the name of the folder with its data, so a folder needs its slash.
     is_module = bool(task) and data.is_dir() and not task.endswith("/") and not options.model
     if task and path.suffix.lower() in TABLE_SUFFIXES:
@@ -118,7 +126,7 @@ def _find_data(path: Path, task: str, kind: InitKind, options: DataOptions) -> P
 
 
 def _write_for_data(
-    path: Path, data: Path, options: DataOptions, overrides: Sequence[str], schema: str
+    path: Path, data: DataSource, options: DataOptions, overrides: Sequence[str], schema: str
 ) -> tuple[Job, str]:
     from coterie.config.template import write_values
 

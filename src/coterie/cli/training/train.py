@@ -229,10 +229,11 @@ class TrainOptions(RestartOptions, LearnOptions, DataOptions):
 
 @expand_options(TrainOptions)
 def train(
-    path: Annotated[
-        Path,
+    paths: Annotated[
+        list[Path],
         typer.Argument(
-            metavar="JOB.yaml|DATA", help="A job file, or the data to write a job file for."
+            metavar="JOB.yaml|DATA",
+            help="A job file, or the data to write a job file for. Several tables are combined.",
         ),
     ],
     options: TrainOptions,
@@ -242,9 +243,9 @@ def train(
 ) -> None:
     """Train a model from a job file or from data.
 
-    For a CSV or Parquet table, or a folder with a subfolder of images for each class, the command
-    first writes a job file that you can edit. Ctrl-C saves a checkpoint and prints the command that
-    resumes the run. A second Ctrl-C exits without saving.
+    For a table in CSV, Excel, Parquet or JSON files or on the Hub, or a folder with a subfolder of
+    images for each class, the command first writes a job file that you can edit. Ctrl-C saves a
+    checkpoint and prints the command that resumes the run. A second Ctrl-C exits without saving.
 
         coterie train people.csv --label income
         coterie train photos/ --model microsoft/resnet-50
@@ -254,16 +255,20 @@ def train(
     """
     with command_output(as_json) as write_output, ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
-        stack.enter_context(fork_server_for_file(path, overrides))
+        stack.enter_context(fork_server_for_file(path := paths[0], overrides))
         from coterie.config.job import load_job
+        from coterie.data.sources import DataSource
 
-        if options.is_data(path):
+        if options.is_data(data := DataSource.of(paths)):
             if options.resume or options.resume_from or options.continues:
                 raise JobError(
-                    f"A run is resumed from its job file, not from {path}. Name the job file that "
+                    f"A run is resumed from its job file, not from {data}. Name the job file that "
                     "the first command wrote, as in: coterie train NAME.yaml --resume"
                 )
-            path, overrides = write_data_job(path, options, overrides, write_output), []
+            from coterie.data.kept_tables import keeping_tables
+
+            stack.enter_context(keeping_tables())
+            path, overrides = write_data_job(data, options, overrides, write_output), []
         job = options.with_keys(load_job(path, overrides))
         job = options.with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)

@@ -14,6 +14,7 @@ from typing import Any, Literal
 from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
 from coterie.data.images import list_images
+from coterie.data.sources import DataSource
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import META_FILE, read_meta
@@ -174,11 +175,19 @@ class BackupProvider:
 
     def _list_data(self) -> BackupListing:
         files: dict[str, Path] = {}
-        for key, name in data_paths(self._job).items() if self._job.share_data else ():
-            path = Path(self._job.root, name)
-            inner = _images_below(path) if path.is_dir() else {path.name: path}
-            files |= {f"{key}/{relative}": file for relative, file in inner.items()}
-        return BackupListing(files=self._blocks.add(files))
+        names: dict[str, list[str]] = {}
+        for key, own in data_paths(self._job).items() if self._job.share_data else ():
+            source = DataSource.of(own, self._job.root)
+            if source.is_dir():
+                files |= {f"{key}/{n}": path for n, path in _images_below(source.path).items()}
+                continue
+            found = source.files()
+            for number, file in enumerate(found):
+                # Files from several folders may have the same name.
+                name = f"{key}/{f'{number}-' * (len(found) > 1)}{file.path.name}"
+                files[name] = file.path
+                names.setdefault(key, []).append(f"{name}#{file.part}" if file.part else name)
+        return BackupListing(files=self._blocks.add(files), data_names=names)
 
 
 def _images_below(folder: Path) -> dict[str, Path]:

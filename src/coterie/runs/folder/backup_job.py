@@ -21,7 +21,7 @@ MACHINE_KEYS = {
 }
 
 
-def portable_job(job: Job, root: str, task_paths: Mapping[str, str]) -> Job:
+def portable_job(job: Job, root: str, task_paths: Mapping[str, str | list[str]]) -> Job:
     """Return the job that continues on one machine, with new paths for some keys of its task."""
     values: dict[str, Any] = job.model_dump(by_alias=True, mode="json", exclude=MACHINE_KEYS)
     if task_paths:

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from coterie.data.csv_table import find_columns
+from coterie.data.data_file import DataFile
 from coterie.data.records import read_all_columns
 from coterie.data.sample_files import RECORD_FILES, Samples, reading, warn
+from coterie.data.sources import Data, files_of
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.input_forms import read_files, reader_for
 from coterie.serving.models.model import ServedModel
 from coterie.serving.models.torch_model import TorchModel
 
-TABLE_FILES = (".csv", ".tsv", ".txt")
+TABLE_FILES = (".csv", ".tsv", ".txt", ".xlsx")
 
 
 def read_with_column(
-    paths: Sequence[Path], model: ServedModel, column: str
+    data: Sequence[Data], model: ServedModel, column: str
 ) -> tuple[Samples, list[str], list[str]]:
     """Return what `read_files` returns, and each sample's text in another column."""
+    paths = [file for each in data for file in files_of(each)]
     for path in paths:
-        if path.suffix.lower() not in RECORD_FILES or path.is_dir():
+        if path.suffix not in RECORD_FILES or path.path.is_dir():
             raise JobError(
                 f"{path} has no column {column}, because it is not a table. Use a CSV, Parquet "
                 "or JSON file. Predictions for images already name their file."
@@ -47,11 +49,11 @@ def _count(samples: Samples) -> int:
     return len(next(iter(samples.values())))
 
 
-def _without_column(model: ServedModel, path: Path, column: str) -> ServedModel:
+def _without_column(model: ServedModel, path: DataFile, column: str) -> ServedModel:
     """Make a model that would read all columns of a table read only the others."""
     if not isinstance(model, TorchModel) or model.columns or model.inputs[0].datatype == "BYTES":
         return model
-    if path.suffix.lower() not in TABLE_FILES:
+    if path.suffix not in TABLE_FILES:
         return model
 
     def others(names: Sequence[str]) -> list[str]:

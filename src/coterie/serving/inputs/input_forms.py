@@ -12,6 +12,7 @@ from typing import TypeVar
 import numpy as np
 
 from coterie.data.arrays import TensorSpec
+from coterie.data.data_file import DataFile
 from coterie.data.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
 from coterie.serving.models.model import ServedModel, is_language_model
@@ -19,8 +20,8 @@ from coterie.serving.models.model import ServedModel, is_language_model
 Form = tuple[TensorSpec, ...]
 T = TypeVar("T")
 
-TABLES = (".csv", ".tsv", ".txt")
-FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz")
+TABLES = (".csv", ".tsv", ".txt", ".xlsx")
+FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz", ".xlsx", ".parquet")
 
 
 def input_forms(model: ServedModel) -> tuple[Form, ...]:
@@ -54,7 +55,9 @@ def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[E
     raise refusals[0]
 
 
-def read_in_any_form(model: ServedModel, files: Sequence[Path], read: Callable[[Form], T]) -> T:
+def read_in_any_form(
+    model: ServedModel, files: Sequence[Path | DataFile], read: Callable[[Form], T]
+) -> T:
     """Read files in the form that they have.
 
     Other fields of a file are ignored. So a file that has `text_pair` must not be read as single
@@ -71,17 +74,17 @@ def read_in_any_form(model: ServedModel, files: Sequence[Path], read: Callable[[
     return read_first([form for form in forms if len(form) <= len(forms[0])], read, JobError)
 
 
-def _mentions(file: Path, name: str) -> bool:
+def _mentions(file: Path | DataFile, name: str) -> bool:
     if file.suffix.lower() not in FILES_WITH_NAMES:
         return False
     try:
         content = file.read_bytes()
-    except OSError:  # The reader reports it.
+    except (OSError, JobError):  # The reader reports it.
         return False
     return name.encode() in content.replace(b"\0", b"").lower()  # UTF-16 has zeros in between.
 
 
-def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
+def read_files(paths: Sequence[Path | DataFile], model: ServedModel) -> tuple[Samples, list[str]]:
     """Return the samples of all files in order, and the file of each unless one file was named."""
     files = [file for path in paths for file in expand_folder(path)]
     parts = read_in_any_form(
@@ -97,4 +100,5 @@ def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list
     joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
     sizes = [len(next(iter(part.values()))) for part in parts]
     origins = [str(file) for file, size in zip(files, sizes, strict=True) for _ in range(size)]
-    return joined, origins if len(paths) > 1 or paths[0].is_dir() else []
+    is_folder = isinstance(paths[0], Path) and paths[0].is_dir()
+    return joined, origins if len(files) > 1 or is_folder else []

@@ -24,6 +24,7 @@ from coterie.data.csv_table import CsvTable
 from coterie.data.datasets import class_number
 from coterie.data.image_folder import class_numbers, list_labelled
 from coterie.data.sample_files import reading, warn
+from coterie.data.sources import DataSource, files_of
 from coterie.errors import JobError
 from coterie.llm.chat_examples import tokenize_file
 from coterie.llm.loss import mean_loss
@@ -51,15 +52,18 @@ REGRESSION_LOSSES = (
 BINARY_LOSSES = ("binary_cross_entropy_with_logits", "BCEWithLogitsLoss")
 
 
-def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[str, Any]) -> Scores:
+def evaluate_file(
+    trained: TrainedModel, path: Path | DataSource, label: str, use: Mapping[str, Any]
+) -> Scores:
     """Score a model on labelled data. `label` names a table's column, or is "" for the default.
 
     Raises:
         JobError: If the data does not fit the model, or its outputs are neither classes nor one
             number.
     """
-    with reading(path):
-        path.stat()
+    for file in files_of(path):
+        with reading(file):
+            file.path.stat()
     _warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
         if label or use.keys() - {"tokenizer"}:
@@ -81,7 +85,7 @@ def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[st
     if path.is_dir():
         if label:
             raise JobError("The labels of images are the names of their folders. Remove --label.")
-        outputs_SK, labels_S = _predict_images(model, path, classes)
+        outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes)
     else:
         federation = getattr(trained.source.job, "federation", None)
         label = label or (federation.label if federation else DEFAULT_LABEL)
@@ -91,13 +95,16 @@ def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[st
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
 
 
-def _warn_if_trained_on(trained: TrainedModel, path: Path) -> None:
+def _warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
     train = getattr(trained.source.spec, "train", None)
-    if isinstance(train, str) and Path(trained.source.root, train).resolve() == path.resolve():
+    own = DataSource.of(train if isinstance(train, str | list) else [], trained.source.root)
+    if DataSource.of(path).overlaps(own):
         warn(path, ["The model was trained on this data, so it will score worse on new data."])
 
 
-def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None) -> Scores:
+def _evaluate_conversations(
+    trained: TrainedModel, path: Path | DataSource, name: str | None
+) -> Scores:
     """Compute the loss on the tokens that training would learn from."""
     tokenizer, spec = find_tokenizer(trained, name), trained.source.spec
     limits = [max_tokens(trained.module, tokenizer)]
@@ -111,7 +118,9 @@ def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None)
     return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
 
 
-def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path, root: str) -> Scores:
+def _evaluate_table(
+    model: TorchModel, spec: TableSpec, path: Path | DataSource, root: str
+) -> Scores:
     """Score the run of a table task, on rows that are read as its own test data is."""
     if spec.label in spec.column_names:
         raise JobError(f"{spec.label} is an input of the model. Name another column with --label.")
@@ -175,7 +184,7 @@ def _predict_images(
 
 
 def _predict_rows(
-    model: TorchModel, path: Path, label: str, classes: Sequence[str]
+    model: TorchModel, path: Path | DataSource, label: str, classes: Sequence[str]
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the outputs and the labels of the rows that have a label."""
     if model.inputs[0].content == "image":
@@ -207,7 +216,9 @@ def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) 
     return np.array([indices[cell] for cell in cells.values()])
 
 
-def _outputs(model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path) -> NDArray[Any]:
+def _outputs(
+    model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path | DataSource
+) -> NDArray[Any]:
     predictions = predict_files(model, inputs, files, path)
     return np.array([each[model.outputs[0].name] for each in predictions]).reshape(
         len(predictions), -1

@@ -10,7 +10,8 @@ from collections.abc import Collection
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from coterie.config.data_paths import paths_outside_root
+from coterie.config.data_names import is_on_hub
+from coterie.config.data_paths import HUB_PERMISSION, paths_outside_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import called_names
@@ -61,7 +62,7 @@ def check_calls(
     if isinstance(job.task, LanguageModelSpec):
         _check_language_model(job.task, allowed)
     if not receives_data:
-        _check_data_paths(job)
+        _check_data_paths(job, allowed)
     known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
     refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
     if refused:
@@ -81,8 +82,14 @@ def _check_language_model(spec: LanguageModelSpec, allowed: Collection[str]) -> 
         )
 
 
-def _check_data_paths(job: Job) -> None:
-    if paths := paths_outside_root(job):
+def _check_data_paths(job: Job, allowed: Collection[str]) -> None:
+    paths = paths_outside_root(job, allowed)
+    if paths and is_on_hub(paths[0]):
+        raise JobError(
+            f"The job would download {paths[0]!r:.160} with this machine's access to the Hub. "
+            f"Start the run with --share-data, or join with --allow {HUB_PERMISSION}"
+        )
+    if paths:
         raise JobError(
             f"The job reads {paths[0]!r:.80}, which is outside {job.root}. Keep the data in the "
             "job's folder, or join with a --root that contains it. If you trust the run, you can "

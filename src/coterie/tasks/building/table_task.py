@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,6 +17,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.records import read_records
 from coterie.data.sample_files import reading, warn
+from coterie.data.sources import Data, DataSource
 from coterie.data.split import choose_held_out
 from coterie.data.table_encoding import (
     encode_labelled,
@@ -120,19 +120,21 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the test set."""
-    path = Path(root, spec.train)
+    path = DataSource.of(spec.train, root)
     train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
     if spec.test is not None:
-        return train, read_dataset(Path(root, spec.test), spec, is_training=False, root=root)
+        return train, read_dataset(
+            DataSource.of(spec.test, root), spec, is_training=False, root=root
+        )
     with reading(path):
         is_test = torch.from_numpy(choose_held_out(train.tensors[1].numpy(), spec.holdout))
     return _named(spec, *train[~is_test]), _named(spec, *train[is_test])
 
 
 def read_dataset(
-    path: Path,
+    path: Data,
     spec: TableSpec,
     is_training: bool = True,
     read: Callable[[], CsvTable] | None = None,

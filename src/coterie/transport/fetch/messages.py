@@ -90,3 +90,4 @@ class BackupListing(Message, frozen=True):
 
     files: Listing
     version: str = ""
+    data_names: dict[str, list[str]] = Field(default_factory=dict)  # by job key, in their order
