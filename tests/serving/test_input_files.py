@@ -68,7 +68,7 @@ def test_several_files_name_each_answer(train):
         ("a.csv", b"1,2,3\n", r"samples of shape \[1, 2, 2\]"),
         ("a.csv", b"1,2,3,x\n4,5,6,7\n", "has 'x' in line 1"),
         ("a.npy", b"no array", "numpy.save"),
-        ("a.xlsx", b"", "Save it as .npy"),
+        ("a.docx", b"", "Save it as .npy"),
         ("a.png", b"", "--use content=image"),
     ],
 )

@@ -61,7 +61,8 @@ class GuestOptions:
         typer.Option(
             metavar="MODULE",
             help="An installed module that the run may call in addition to its own code. Can be "
-            "repeated, and `'*'` allows all modules.",
+            "repeated, and `'*'` allows all modules. `hub-datasets` lets the run download datasets "
+            "from the Hub.",
         ),
     ] = None
     data: Annotated[
