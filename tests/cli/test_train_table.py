@@ -186,7 +186,7 @@ def test_init_writes_a_job_that_finds_its_table(folder):
         ("train people.csv --label incom", "no column incom"),
         ("train people.csv --label income --resume", "from its job file"),
         ("train people.csv --label job --objective regression", "'clerk' in line 2"),
-        ("train people.xlsx", "as CSV or Parquet"),
+        ("train people.xls", "as CSV, Parquet or .xlsx"),
         ("train people.yaml --label income", "only to tables"),
         ("init people.csv --label income", "already exists"),
         ("init --task people.csv", "--label"),

@@ -67,7 +67,7 @@ def head_of(content: bytes, wanted: Sequence[str]) -> str | None:
         except UnicodeDecodeError:
             return None
         num_lines = sum(bool(line.strip()) and line[0] != "#" for line in head.split("\n"))
-        previews = (each.preview(needed + 1) for each in CsvText.candidates(head, wanted))
+        previews = (each.preview(num_extra=1) for each in CsvText.candidates(head, wanted))
         if end == len(content) or min(num_lines, *map(len, previews)) > needed:
             return head
         size *= 4
@@ -126,7 +126,9 @@ class _Body:
         options = (
             csv.ReadOptions(column_names=names, block_size=BLOCK_BYTES, use_threads=False),
             csv.ParseOptions(
-                self._separator, newlines_in_values=self._has_quotes, ignore_empty_lines=False
+                delimiter=self._separator,
+                newlines_in_values=self._has_quotes,
+                ignore_empty_lines=False,
             ),
             csv.ConvertOptions(column_types=dict.fromkeys(names, pyarrow.large_string())),
         )

@@ -101,11 +101,11 @@ class CsvText:
                 found += [cls([names, *lines[1:]], separator) for separator in SEPARATORS]
         return found
 
-    def preview(self, num_rows: int = NUM_PREVIEW_RECORDS) -> list[Cells]:
+    def preview(self, num_extra: int = 0) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
         rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self.is_padded())
         filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
-        return list(islice(filled, num_rows))
+        return list(islice(filled, NUM_PREVIEW_RECORDS + num_extra))
 
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
