@@ -118,7 +118,10 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
-DATA = ("--label", "--ignore", "--objective", "--model")
+DATA = (
+    *("--label", "--ignore", "--objective", "--date-order", "--model"),
+    *("--validation", "--split-by-time", "--split-by-group"),
+)
 LEARN = (
     *("--invite", "--share-data", "--backup-on", "--no-encrypt"),
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),

@@ -250,3 +250,14 @@ def test_a_resumed_run_warns_if_its_rows_were_reordered(folder, tmp_path, monkey
     header, *rows = Path("people.csv").read_text().splitlines()
     Path("people.csv").write_text("\n".join([header, *sorted(rows)]))
     assert "order differ" in coterie(f"{resume} 10").output
+
+
+def test_predict_gives_the_probability_of_every_class(folder):
+    command = "predict people people.csv --probabilities"
+    row = next(csv.DictReader(coterie(command).stdout.splitlines()))
+    assert row[f"probability_{row['prediction']}"] == row["probability"]
+    found = json.loads(coterie(f"{command} --json").stdout)["answers"][0]["probabilities"]
+    assert sum(found.values()) == pytest.approx(1)
+    assert found == pytest.approx(
+        {c: float(row[f"probability_{c}"]) for c in ("high", "low")}, 1e-5
+    )

@@ -224,3 +224,17 @@ def test_a_joining_machine_is_told_which_folder_it_reads():
 
 def test_the_model_option_is_refused_for_a_job_file():
     assert "applies only to a folder" in run("train", "a.yaml", "--model", "x", exit_code=2).stderr
+
+
+def test_copies_stay_on_one_side_of_the_split():
+    write_images("photos", num=10)
+    for path in [*Path("photos").glob("*/*.png")]:
+        shutil.copy(path, path.with_stem(f"{path.stem} copy"))
+    keys = image_job(Path("photos"), "", Path())[0]["task"]
+    for split, is_shared in ((keys.pop("split"), False), ("random", True)):
+        task = images_task("x", ImagesSpec(**keys, split=split), ".")
+        train, test = (
+            {p.numpy().tobytes() for p in each.pixels} for each in (task.train, task.test)
+        )
+        assert bool(train & test) == is_shared
+    assert task.score(task.build())["trivial_accuracy"] == 0.5

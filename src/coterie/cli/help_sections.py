@@ -31,6 +31,7 @@ _TRAINING = {
     "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
+_DATA = "label ignore objective date-order model validation split-by-time split-by-group"
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits"}
 _OUTPUT = {"Output": "dashboard runs json plain help"}
@@ -39,7 +40,7 @@ _OUTPUT = {"Output": "dashboard runs json plain help"}
 OPTION_SECTIONS = {
     "train": {
         EVERYDAY: "epochs agents invite resume name set seed",
-        "Tables and images": "label ignore objective date-order model",
+        "Tables and images": _DATA,
         **_TRAINING,
     },
     "finetune": {
@@ -57,7 +58,7 @@ OPTION_SECTIONS = {
     },
     "init": {
         EVERYDAY: "kind task set schema",
-        "Tables and images": "label ignore objective date-order model",
+        "Tables and images": _DATA,
     },
     "predict": {EVERYDAY: "out id probabilities", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},

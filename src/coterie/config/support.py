@@ -360,6 +360,13 @@ _FEDERATIONS = _group(
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
     Restriction(
+        "task.split_column",
+        "splits by time or by group",
+        "Each guest holds out its own samples.",
+        "Remove `task.split` and `task.split_column`.",
+        applies=lambda job: getattr(job.task, "split_column", None),
+    ),
+    Restriction(
         "task.pretrained",
         "`task.pretrained`",
         "Guests are not sent a pretrained model's tokenizer and configuration.",

@@ -32,6 +32,13 @@ class TableSpec(JobSection):
     """The file on which the model is evaluated. By default a part of `train` is held out."""
     holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of `train` that is held out if there is no `test`."""
+    split: Literal["random", "distinct", "time", "group"] = "random"
+    """How rows are held out. `distinct` keeps rows with equal inputs on one side, `time` holds out
+    the latest rows, and `group` holds out whole groups."""
+    split_column: Name | None = None
+    """The column with each row's time or group. A time is a date or a number."""
+    split_date_order: Literal["dmy", "mdy", "ymd"] | None = None
+    """The order of day, month and year in `split_column`, if its dates are ambiguous."""
     label: Name
     """The column to predict. Rows in which it is missing are skipped with a warning."""
     classes: Annotated[list[Name], Field(min_length=2)] | None = None
@@ -78,6 +85,20 @@ class TableSpec(JobSection):
             raise JobError("All `columns` are ignored. Give one of them another `type`.")
         if self.pretrained and all(column.kind != "text" for column in self.columns):
             raise JobError("`pretrained` needs a column with `type: text`. Add one, or remove it.")
+        return self
+
+    @model_validator(mode="after")
+    def _check_split(self) -> TableSpec:
+        if (self.split in ("time", "group")) != bool(self.split_column):
+            raise JobError(
+                "A `split` by `time` or `group` goes with `split_column`. Set both or neither."
+            )
+        if self.split_column and self.test is not None:
+            raise JobError(
+                "Nothing is held out if `test` is set. Remove it, or `split` and `split_column`."
+            )
+        if self.split_column == self.label:
+            raise JobError("The rows cannot be split by their label. Change `split_column`.")
         return self
 
     @model_validator(mode="after")

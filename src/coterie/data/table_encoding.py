@@ -227,6 +227,15 @@ def encode_labelled(
     return inputs_SF[has_label_S] if skipped else inputs_SF, targets_S[has_label_S], notes
 
 
+def labelled_rows(table: CsvTable, spec: TableSpec) -> NDArray[np.int64]:
+    """Return the rows that `encode_labelled` keeps."""
+    if spec.classes:
+        indices_S = category_indices(table.cells(spec.label), spec.classes, lacks_label)
+        return np.flatnonzero(indices_S != MISSING)
+    raw, _ = read_values(table, [], {spec.label: Notation(spec.label_unit, spec.label_decimal)})
+    return np.flatnonzero(~np.isnan(raw[spec.label]))
+
+
 def record_cells(table: CsvTable, needs_text: bool = False) -> tuple[NDArray[Any], list[str]]:
     """Return the cells for a user's transform, with one decimal mark, and warnings.
 

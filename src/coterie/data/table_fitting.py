@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -27,12 +27,12 @@ from coterie.data.column_cells import (
 from coterie.data.column_types import CONSTANT, IDENTIFIER, TypedColumn, ignored, infer_types
 from coterie.data.csv_table import CsvTable
 from coterie.data.dates import DAY_S, as_years, date_part
-from coterie.data.split import choose_held_out
+from coterie.data.leaks import are_unique_integers, is_row_number, note_leaks
+from coterie.data.table_split import LabelledRows, Split
 from coterie.data.text_tokens import split_words
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
-HOLDOUT = 0.2
 MAX_BINS, ROWS_PER_BIN = 48, 100
 MAX_CATEGORIES, MIN_CATEGORY_ROWS = 100, 2
 MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the job file small.
@@ -57,6 +57,8 @@ class FittedTable:
     num_test: int
     notes: list[str]
     reasons: dict[str, str]  # why each ignored column is ignored
+    split: Split
+    labelled: LabelledRows
 
 
 def fit_table(
@@ -64,26 +66,65 @@ def fit_table(
     label: str,
     is_classification: bool | None = None,
     date_order: str | None = None,
+    split: Split | None = None,
+    unused: str = "",
 ) -> FittedTable:
-    """Choose the type of each column, and fit its encoding without the held-out rows."""
+    """Choose the type of each column, and fit its encoding without the held-out rows.
+
+    The column `unused` serves only to split the rows.
+    """
     if len(table.names) > MAX_COLUMNS:
         raise JobError(
             f"The table has {len(table.names):,} columns, and the limit is {MAX_COLUMNS:,}. "
             "Remove some, or write your own dataset: coterie init"
         )
-    inputs, notes = infer_types(table, label, is_classification, date_order)
+    used = table.select([name for name in table.names if name != unused]) if unused else table
+    inputs, notes = infer_types(used, label, is_classification, date_order)
     target = inputs.pop(label)
     for name, column in inputs.items():
         is_plain = column.keys["type"] == "number" and "unit" not in column.keys
         if is_plain and _is_identifier(name, column.values):
             inputs[name] = ignored(IDENTIFIER)
     keys, targets_S, rows_S = _read_label(table, label, target, is_classification, notes)
-    train_S = rows_S[~choose_held_out(targets_S[rows_S], HOLDOUT)]
-    if "classes" not in keys:
+    labelled = LabelledRows(table, (), rows_S, targets_S[rows_S])
+    fitted, is_held_S = _split_and_fit(inputs, labelled, split or Split())
+    train_S, labelled = rows_S[~is_held_S], fitted.labelled
+    if "classes" in keys:
+        notes += _note_untrained(keys["classes"], targets_S[train_S])
+    else:
         keys |= _fit_label(targets_S[train_S], label)
-    columns, reasons = _fit_columns(inputs, train_S, notes)
-    keys = {"label": label, **keys, "columns": columns}
-    return FittedTable(keys, len(train_S), len(rows_S) - len(train_S), notes, reasons)
+    notes += [*fitted.notes, *labelled.describe(fitted.split, is_held_S)]
+    examined = (
+        train_S if fitted.split.kind == "random" else rows_S[~is_held_S & ~labelled.is_repeat_S]
+    )
+    notes += note_leaks(
+        {name: inputs[name] for name in labelled.inputs}, label, targets_S, examined
+    )
+    return replace(fitted, keys={"label": label, **keys, **fitted.keys}, notes=notes)
+
+
+def _split_and_fit(
+    inputs: dict[str, TypedColumn], labelled: LabelledRows, wanted: Split
+) -> tuple[FittedTable, NDArray[np.bool_]]:
+    """Fit the columns on the training rows, and return which rows are held out."""
+    labelled = replace(labelled, inputs=[name for name, each in inputs.items() if not each.reason])
+    split = labelled.fit_split(wanted, any(each.keys["type"] == "text" for each in inputs.values()))
+    is_held_S, notes = labelled.held_out(split), list[str]()
+    columns, reasons = _fit_columns(inputs, labelled.rows_S[~is_held_S], notes)
+    if reasons.keys() & labelled.inputs:  # Without these columns, more rows may be duplicates.
+        labelled = replace(labelled, inputs=[name for name in inputs if name not in reasons])
+        if (labelled.held_out(split) != is_held_S).any():
+            return _split_and_fit(
+                inputs | {n: ignored(r) for n, r in reasons.items()}, labelled, wanted
+            )
+    sizes = int((~is_held_S).sum()), int(is_held_S.sum())
+    return FittedTable({"columns": columns}, *sizes, notes, reasons, split, labelled), is_held_S
+
+
+def _note_untrained(classes: list[str], targets_S: NDArray[Any]) -> list[str]:
+    counts = np.bincount(targets_S, minlength=len(classes))
+    names = join_some([f"{classes[n]!r:.40}" for n in np.flatnonzero(counts == 0)], ", ")
+    return [f"Classes that occur only in held-out rows cannot be learned: {names}."] * bool(names)
 
 
 def _read_label(
@@ -228,11 +269,7 @@ def _power_of_two(wanted: float, low: int, high: int) -> int:
 
 def _is_identifier(name: str, values_S: NDArray[Any]) -> bool:
     """Check whether a column numbers the rows. In a sorted file, it would reveal the label."""
-    values_V = np.unique(values_S)
-    if len(values_V) < len(values_S) or not (values_V == values_V.round()).all():
-        return False
-    counts_rows = values_S[0] in (0, 1) and bool((np.diff(values_S) == 1).all())
-    return counts_rows or bool(_ID_NAME.fullmatch(name))
+    return are_unique_integers(values_S) if _ID_NAME.fullmatch(name) else is_row_number(values_S)
 
 
 def _fit_bins(values_S: NDArray[Any], budget: int) -> dict[str, Any] | str:

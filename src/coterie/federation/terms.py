@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from coterie.federation.shared_values import SharedLayout
 
 _JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy", "strategy"}
+_OWNER_KEYS = {"train", "test", "anomalies", "split", "split_column", "split_date_order"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),
@@ -54,9 +55,7 @@ class Terms(WireMessage):
         """Return the part of the terms that follows from the job file alone."""
         assert job.federation is not None
         data = job.model_dump(by_alias=True, mode="json", include=_JOB_KEYS)
-        data["task"] = {
-            k: v for k, v in data["task"].items() if k not in ("train", "test", "anomalies")
-        }
+        data["task"] = {k: v for k, v in data["task"].items() if k not in _OWNER_KEYS}
         data["federation"] = job.federation.model_dump(mode="json", include=_FEDERATION_KEYS)
         # Defaults are left out, so that terms keep the digest that they had in earlier releases.
         if job.strategy == "auto":

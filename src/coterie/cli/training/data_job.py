@@ -32,6 +32,7 @@ TABLE_SUFFIXES = (
     ".zip",
 )
 UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
+TABLE_OPTIONS = ("label", "ignore", "objective", "date_order", "split_by_time", "split_by_group")
 
 
 class Objective(StrEnum):
@@ -81,6 +82,26 @@ class DataOptions:
             "be your own `module:function`. The default is a small network.",
         ),
     ] = ""
+    validation: Annotated[
+        str,
+        typer.Option(
+            metavar="DATA",
+            help="A table or a folder of images to evaluate on, instead of a part of the data.",
+        ),
+    ] = ""
+    split_by_time: Annotated[
+        str,
+        typer.Option(
+            metavar="COLUMN", help="Hold out the latest rows, by this column of dates or numbers."
+        ),
+    ] = ""
+    split_by_group: Annotated[
+        str,
+        typer.Option(
+            metavar="COLUMN",
+            help="Hold out whole groups of rows, such as patients, that this column names.",
+        ),
+    ] = ""
 
     def is_data(self, source: DataSource) -> bool:
         """Check whether the arguments name data. Raise JobError for an option that does not fit."""
@@ -103,7 +124,7 @@ class DataOptions:
         # A job file may have any name, so a .txt file is a table only if a label is named.
         has_table_name = path.suffix.lower() in (*TABLE_SUFFIXES, *UNSUPPORTED_SUFFIXES)
         is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
-        for name in () if is_table else ("label", "ignore", "objective", "date_order"):
+        for name in () if is_table else TABLE_OPTIONS:
             if getattr(self, name):
                 raise JobError(
                     f"--{name.replace('_', '-')} applies only to tables, and {path} is not one. "
@@ -114,6 +135,8 @@ class DataOptions:
                 f"--model applies only to a table or a folder of images, and {path} is neither. "
                 "Check the path, or remove the option."
             )
+        if self.validation and not is_table and not path.is_dir():
+            raise JobError(f"--validation applies only to data. Name the file in {path} instead.")
         return is_table or path.is_dir()
 
     def job_values(self, data: DataSource, root: Path) -> tuple[dict[str, Any], list[str]]:
@@ -121,13 +144,17 @@ class DataOptions:
         if data.is_dir():
             from coterie.launch.image_job import image_job
 
-            return image_job(data.path, self.model, root)
+            return image_job(
+                data.path, self.model, root, Path(self.validation) if self.validation else None
+            )
+        from coterie.launch.held_out import HeldOutOptions
         from coterie.launch.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
         schema = SchemaOptions(self.date_order and self.date_order.value, self.model)
+        held_out = HeldOutOptions(self.validation, self.split_by_time, self.split_by_group)
         return table_job(
-            data, root, self.label, self.ignore or (), is_classification, schema=schema
+            data, root, self.label, self.ignore or (), is_classification, schema, held_out
         )
 
 

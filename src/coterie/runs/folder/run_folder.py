@@ -38,6 +38,8 @@ PREPROCESSING_KEYS = {
     "channels",
     "mean",
     "std",
+    "split",  # Another split would evaluate on rows that were trained on.
+    "split_column",
 }
 
 

@@ -18,12 +18,13 @@ from coterie.data.csv_table import CsvTable
 from coterie.data.records import read_records
 from coterie.data.sample_files import reading, warn
 from coterie.data.sources import Data, DataSource
-from coterie.data.split import choose_held_out
 from coterie.data.table_encoding import (
     encode_labelled,
     known_values,
+    labelled_rows,
     unknown_categories,
 )
+from coterie.data.table_split import LabelledRows, Split
 from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError
 from coterie.runs.log.shown_metrics import (
@@ -121,16 +122,31 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the test set."""
     path = DataSource.of(spec.train, root)
+    if spec.test is None:
+        return _read_and_split(path, spec, root)
     train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
-    if spec.test is not None:
-        return train, read_dataset(
-            DataSource.of(spec.test, root), spec, is_training=False, root=root
-        )
+    return train, read_dataset(DataSource.of(spec.test, root), spec, is_training=False, root=root)
+
+
+def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     with reading(path):
-        is_test = torch.from_numpy(choose_held_out(train.tensors[1].numpy(), spec.holdout))
-    return _named(spec, *train[~is_test]), _named(spec, *train[is_test])
+        table = _read_table(path, spec, spec.split_column)
+    rows = _encode(path, table, spec, root)
+    split = Split(spec.split, spec.split_column, spec.split_date_order, spec.holdout)
+    with reading(path):
+        labelled = LabelledRows(
+            table, spec.column_names, labelled_rows(table, spec), rows.tensors[1].numpy()
+        )
+        is_test = torch.from_numpy(labelled.held_out(split))
+    del table, labelled  # The cells would add to the peak memory while the rows are copied.
+    return _named(spec, *rows[~is_test]), _named(spec, *rows[is_test])
+
+
+def _read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:
+    names = dict.fromkeys([*spec.column_names, spec.label, extra or spec.label])
+    return read_records(path, [*names], known_values(spec.inputs, spec.classes))
 
 
 def read_dataset(
@@ -145,15 +161,27 @@ def read_dataset(
 
     A federated guest passes `read`, which translates its names and values, and its own `remedy`.
     """
-    names, known = [*spec.column_names, spec.label], known_values(spec.inputs, spec.classes)
+    with reading(path):
+        table = read() if read else _read_table(path, spec)
+    is_new_data = read is not None or not is_training  # The bins were chosen without it.
+    return _encode(path, table, spec, root, is_training, is_new_data, remedy)
+
+
+def _encode(
+    path: Data,
+    table: CsvTable,
+    spec: TableSpec,
+    root: str,
+    is_training: bool = True,
+    is_new_data: bool = False,
+    remedy: str = REMEDY,
+) -> TensorDataset:
     tokenize = pretrained_tokenizer(spec.pretrained, root)
     with reading(path):
-        table = read() if read else read_records(path, names, known)
         warn(path, table.notes)
         unknown = unknown_categories(table, spec.inputs)
         if unknown and is_training:
             raise JobError(f"{unknown[0]} {remedy}")
-        is_new_data = read is not None or not is_training  # The bins were chosen without it.
         inputs, targets, notes = encode_labelled(table, spec, remedy, is_new_data, tokenize)
     warn(path, [*unknown, *notes])
     return _named(spec, torch.from_numpy(inputs), torch.from_numpy(targets))
