@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import time
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.coordinator.files import backup
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.data.sources import DataSource
 from coterie.errors import CoterieError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.backup_folder import BackupFolder
@@ -35,8 +37,8 @@ def coterie(*words: object, exit_code: int = 0) -> str:
 class Machines(FetchChannel):
     """The provider of a run in the working directory, and an agent in the folder `second`."""
 
-    def open(self, name: str = "laptop", share_data: str = "true") -> BackupCopy:
-        job = load_job(RUN / "job.yaml", ["backup_on=laptop", f"share_data={share_data}"])
+    def open(self, name: str = "laptop", share_data: str = "true", *keys: str) -> BackupCopy:
+        job = load_job(RUN / "job.yaml", ["backup_on=laptop", f"share_data={share_data}", *keys])
         self.log, self.agent, second = [], self.client(name), Path("../second").resolve()
         self.provider = backup.BackupProvider(job, RUN, lambda event: self.log.append(event.text))
         self.provider.serve(self.broker)
@@ -85,6 +87,19 @@ def test_a_resumed_copy_gives_the_weights_of_the_original(machines, tmp_path):
     (own := copy.folder.inputs / "own.csv").touch()
     coterie("runs", "rm", folder)
     assert set(folder.rglob("*")) == {own, own.parent}
+
+
+def test_several_files_are_copied_in_their_order(machines):
+    for folder in map(Path, "ab"):
+        folder.mkdir()
+        (folder / "rows.csv").write_text(folder.name)
+    with zipfile.ZipFile("all.zip", "w") as archive:
+        archive.writestr("in/c.csv", "c")
+        archive.writestr("in/d.csv", "d")
+    copy = machines.open("laptop", "true", "task.train=['all.zip#in/c.csv', '?/rows.csv']")
+    job, missing = copy.inputs
+    files = DataSource.of(job.task.train, copy.folder.inputs).files()
+    assert ([file.read_bytes() for file in files], missing) == ([b"c", b"a", b"b"], "")
 
 
 def test_a_resumed_copy_is_not_overwritten(machines):

@@ -2,12 +2,14 @@
 
 import contextlib
 import csv
+import gzip
 import json
 import shutil
 import sys
 from pathlib import Path
 
 import numpy as np
+import openpyxl
 import pytest
 from typer.testing import CliRunner
 
@@ -55,6 +57,28 @@ def trained(tmp_path_factory):
 def folder(trained, monkeypatch):
     monkeypatch.chdir(trained)
     return trained
+
+
+def test_workbooks_and_compressed_parts_stand_in_for_the_file(folder):
+    header, *lines = Path("people.csv").read_text().splitlines()
+    for number, part in enumerate((lines[:50], lines[50:])):
+        Path(f"part{number}.csv.gz").write_bytes(gzip.compress("\n".join([header, *part]).encode()))
+    book = openpyxl.Workbook()
+    for line in ("People", header, *lines):
+        book.active.append([int(cell) if cell.isdigit() else cell for cell in line.split(",")])
+    book.save("book.xlsx")
+
+    def results(data):
+        rows = csv.DictReader(coterie(f"predict people {data} --id wealth").stdout.splitlines())
+        return [row | {"file": ""} for row in rows], coterie(f"evaluate people {data}").stdout
+
+    expected = results("people.csv")
+    for data in ("book.xlsx#Sheet", "part?.csv.gz", "part0.csv.gz part1.csv.gz"):
+        assert results(data) == expected
+    coterie("init part0.csv.gz part1.csv.gz --label income --ignore wealth")
+    task = load_job("part0.yaml").task
+    assert task.train == ["part0.csv.gz", "part1.csv.gz"]
+    assert task.columns == load_job("people.yaml").task.columns
 
 
 def test_files_and_requests_give_the_same_predictions(folder):

@@ -177,7 +177,8 @@ def test_slow_reading_shows_its_progress(monkeypatch, capsys):
 def test_no_form_of_name_leaves_the_root_unnoticed(name):
     task = {"kind": "table", "label": "y", "columns": [{"name": "x", "bins": [0, 1]}]}
     task["train"] = ["parts/*.csv", "b.xlsx#May", name]
-    job = parse_job({"name": "t", "root": "job", "batch": 1, "task": task, "until": {"steps": 1}})
+    keys = {"batch": 1, "optimizer": "torch.optim:SGD", "until": {"steps": 1}}
+    job = parse_job({"name": "t", "root": "job", "task": task, **keys})
     assert paths_outside_root(job) == [name]
     assert paths_outside_root(job, ["hub-datasets"]) == ([] if "hf:" in name else [name])
     assert not paths_outside_root(with_data_below_root(job))

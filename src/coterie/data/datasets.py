@@ -21,9 +21,11 @@ from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.arrays import convert_numbers
 from coterie.data.column_cells import spelling
 from coterie.data.csv_table import CsvTable, parse_csv
+from coterie.data.data_file import EXCEL, DataFile
 from coterie.data.images import convert_image, decode_image, list_images
 from coterie.data.records import PARQUET, parquet_cells, read_parquet
 from coterie.data.sample_files import reading, warn
+from coterie.data.sources import files_of
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_internals import view_base
 from coterie.runs.log.event_text import join_some
@@ -37,12 +39,13 @@ def read_table(
     *,
     dtype: torch.dtype = torch.float32,
 ) -> TensorDataset:
-    """Read a CSV or Parquet file as a dataset of inputs and labels.
+    """Read a CSV, Excel or Parquet file as a dataset of inputs and labels.
 
     Columns that are not named are ignored. Skipped rows are reported on standard error.
 
     Args:
-        path: The file. A name that ends in `.parquet` is read as Parquet, and any other as CSV.
+        path: The file, which may be compressed. It is read as CSV unless its name ends in
+            `.parquet` or `.xlsx`.
         columns: The names of the input columns, in the order that the model reads them.
         label: The name of the label column. Without it, the dataset has only inputs.
         classes: The class names. A label becomes its index in this list. If the list is empty,
@@ -81,7 +84,9 @@ def read_adjusted_table(
         return tensors
 
     def parse(text: str) -> list[Tensor]:
-        table = adjust(parse_csv(text, wanted, classes=classes).select(wanted))
+        table = adjust(
+            parse_csv(text, wanted, classes=classes, is_sheet=file.suffix == EXCEL).select(wanted)
+        )
         warn(path, table.notes)
         numbers = table.select(numeric)
         numbers_SC = numbers.numbers()
@@ -89,11 +94,14 @@ def read_adjusted_table(
         return as_tensors(numbers_SC, table)
 
     with reading(path):
-        if path.suffix.lower() == PARQUET:
-            numbers_SC, texts = _read_parquet(path, numeric, wanted[len(numeric) :], adjust)
+        file, *others = files_of(path)
+        if others:
+            raise JobError("This task reads its table from one file. Name a single file.")
+        if file.suffix == PARQUET:
+            numbers_SC, texts = _read_parquet(file, numeric, wanted[len(numeric) :], adjust)
             tensors = as_tensors(numbers_SC, texts)
         else:
-            tensors = parse_legacy_text(path.read_bytes(), parse)
+            tensors = parse_legacy_text(file.read_bytes(), parse)
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
     mark_raw(tensors[0])
@@ -112,10 +120,13 @@ def _convert(
 
 
 def _read_parquet(
-    path: Path, numeric: Sequence[str], texts: Sequence[str], adjust: Callable[[CsvTable], CsvTable]
+    file: DataFile,
+    numeric: Sequence[str],
+    texts: Sequence[str],
+    adjust: Callable[[CsvTable], CsvTable],
 ) -> tuple[NDArray[Any], CsvTable]:
     """Return the numeric columns as an array, and the others as a table."""
-    table = read_parquet(path, [*numeric, *texts])
+    table = read_parquet(file, [*numeric, *texts])
 
     def numbers(place: int) -> Any:
         values_S = table[place].to_numpy()
