@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypedDict
@@ -13,20 +13,16 @@ from numpy.typing import NDArray
 
 from coterie.data.sample_files import reading
 from coterie.errors import JobError
+from coterie.llm.chat_rendering import Span, num_shared, render_chat
 from coterie.llm.chat_template import (
     PLAIN_TEMPLATE,
-    check_role_support,
-    check_tool_support,
     end_of_turn,
-    render_text,
 )
 from coterie.llm.chats import Chat, note_places, read_chats
 
 IGNORED = -100  # the label of a token that is not trained on
 VALIDATION_FRACTION = 0.05
 MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
-
-Span = tuple[int, int]  # the characters of a response within a rendered conversation
 
 
 class Example(TypedDict):
@@ -118,7 +114,7 @@ class _Tokenized:
 
     def add_conversation(self, chat: Chat) -> None:
         examples = []
-        for text, spans in _render(self.tokenizer, chat, self.end_token):
+        for text, spans in render_chat(self.tokenizer, chat, self.end_token):
             ids, is_response = _encode(self.tokenizer, text, spans)
             labels = np.where(is_response, ids, IGNORED)[: self.max_length]
             trained = np.flatnonzero(labels[1:] != IGNORED)
@@ -185,65 +181,6 @@ def _with_special_tokens(chats: Sequence[Chat], tokens: Sequence[str]) -> list[s
     ]
 
 
-def _render(tokenizer: Any, chat: Chat, end_token: str | None) -> Iterator[tuple[str, list[Span]]]:
-    """Yield texts in which each response follows the same prompt as it does during generation.
-
-    That is usually one text. Some templates rewrite earlier turns, for example to remove their
-    reasoning, and a new text then starts.
-    """
-    text = ""
-    spans: list[Span] = []
-    for position in chat.responses:
-        prompt, response = _render_turn(tokenizer, chat, position, end_token)
-        if not prompt.startswith(text):
-            yield text, spans
-            spans = []
-        text = prompt + response
-        spans.append((len(prompt), len(text)))
-    yield text, spans
-
-
-def _render_turn(
-    tokenizer: Any, chat: Chat, position: int, end_token: str | None
-) -> tuple[str, str]:
-    """Return the prompt for one response, and that response up to the token that ends it."""
-    before, messages = chat.messages[:position], chat.messages[: position + 1]
-    prompt = render_text(tokenizer, before, chat.tools, is_prompt=True)
-    whole = render_text(tokenizer, messages, chat.tools, is_prompt=False)
-    check_role_support(tokenizer, before, chat.tools, prompt)
-    check_tool_support(tokenizer, messages, chat.tools, whole, is_prompt=False)
-    ending = tokenizer.eos_token or ""
-    if end_token is not None and end_token in whole[_num_shared(prompt, whole) :]:
-        whole, ending, _ = whole.rpartition(end_token)
-    else:
-        whole = whole.rstrip()
-    if whole.startswith(prompt):
-        return prompt, whole[len(prompt) :] + ending
-    return prompt, _find_response(prompt, whole, messages[-1]["content"].strip()) + ending
-
-
-def _find_response(prompt: str, whole: str, content: str) -> str:
-    """Find the response if the template renders the prompt differently once a response follows."""
-    start = whole.rfind(content) if content else -1
-    if start < 0:
-        raise JobError(
-            "The model's chat template changes the response, so its tokens cannot be found. Write "
-            "the formatted conversations into a `text` field instead."
-        )
-    if prompt.startswith(whole[:start]):  # The prompt adds an opening, such as <think>.
-        return whole[start:].removeprefix(prompt[start:].strip())
-    has_space = whole[start - 1] == " " and not prompt[-1].isspace()
-    return whole[start - has_space :]
-
-
-def _num_shared(first: Sequence[object], second: Sequence[object]) -> int:
-    """Return the length of the common prefix."""
-    if second[: len(first)] == first:
-        return len(first)
-    pairs = enumerate(zip(first, second, strict=False))
-    return next((n for n, (a, b) in pairs if a != b), len(second))
-
-
 def _encode(
     tokenizer: Any, text: str, spans: Sequence[Span]
 ) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
@@ -259,6 +196,6 @@ def _encode(
             first, last = np.searchsorted(ends, span, side="right")
         else:
             prefixes = (tokenizer(text[:end], **options)["input_ids"] for end in span)
-            first, last = (_num_shared(each, encoded["input_ids"]) for each in prefixes)
+            first, last = (num_shared(each, encoded["input_ids"]) for each in prefixes)
         is_response[first:last] = True
     return ids, is_response

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.llm.chats import without_nulls
+from coterie.llm.chat_records import without_nulls
 
 
 @contextmanager

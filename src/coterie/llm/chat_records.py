@@ -1,0 +1,151 @@
+"""Reads the records of a file of fine-tuning data, each with its place in the file."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from coterie.config.installed import require_package
+from coterie.config.text_encoding import parse_text
+from coterie.data.csv_table import MAX_TITLE_ROWS, CsvText, parse_csv
+from coterie.data.json_samples import parse_json
+from coterie.errors import JobError, quoted
+from coterie.llm.chat_forms import (
+    CONTEXTS,
+    CONVERSATIONS,
+    FORMS,
+    KNOWN_FORMS,
+    PROMPTS,
+    SYSTEM_PROMPTS,
+    are_messages,
+    field_name,
+)
+
+_LIST_SEPARATOR = re.compile(r"[\s,]*")
+
+Records = list[tuple[str, Any]]  # each record with its place, such as "line 3"
+
+
+def read_records(path: Path) -> tuple[Records, list[str]]:
+    suffix = path.suffix.lower()
+    parsers: dict[str, Callable[[str], tuple[Records, list[str]]]] = {
+        **dict.fromkeys((".jsonl", ".ndjson"), lambda text: (_json_records(text, True), [])),
+        ".json": lambda text: (_json_records(text, False), []),
+        **dict.fromkeys((".csv", ".tsv"), _table_records),
+        **dict.fromkeys((".txt", ".md"), _text_records),
+    }
+    path.stat()
+    if suffix == ".parquet":
+        return _parquet_records(path), []
+    if suffix not in parsers:
+        raise JobError("Use a .jsonl, .json, .csv, .tsv, .parquet or .txt file as the data.")
+
+    def parse(text: str) -> tuple[Records, list[str]]:
+        if not text.strip():
+            raise JobError("The file is empty. Check its path.")
+        return parsers[suffix](re.sub("\r\n?", "\n", text))
+
+    return parse_text(path.read_bytes(), "the data", parse)
+
+
+def _json_records(text: str, is_lines: bool) -> Records:
+    parsed = parse_json(text, is_lines)
+    content, lines = parsed.content, parsed.lines
+    if not isinstance(content, list):
+        return _numbered("record", _unwrap(content))
+    if are_messages(content):
+        return _numbered("record", [content])
+    lines = lines or tuple(_item_lines(text, len(content)))
+    if len(set(lines)) < len(lines):
+        return _numbered("record", content)
+    return [(f"line {line}", record) for line, record in zip(lines, content, strict=True)]
+
+
+def _item_lines(text: str, count: int) -> Iterator[int]:
+    """Yield the line on which each item of a valid JSON list starts."""
+    decoder, end, counted, line = json.JSONDecoder(parse_int=float), text.index("[") + 1, 0, 1
+    for _ in range(count):
+        gap = _LIST_SEPARATOR.match(text, end)
+        start = gap.end() if gap else end
+        line, counted = line + text.count("\n", counted, start), start
+        yield line
+        end = decoder.raw_decode(text, start)[1]
+
+
+def _unwrap(content: object) -> list[Any]:
+    """Return the records of an object such as `{"data": [...]}`, or of pandas' `to_json`."""
+    if not isinstance(content, dict) or not content:
+        return [content]
+    columns = [*content.values()]
+    if all(isinstance(each, dict) and each.keys() == columns[0].keys() for each in columns):
+        return [{name: each[row] for name, each in content.items()} for row in columns[0]]
+    lists = [name for name, value in content.items() if isinstance(value, list)]
+    if len(lists) != 1:
+        return [content]
+    items = content[lists[0]]
+    has_form = any(set(map(field_name, content)).issuperset(form) for form in FORMS)
+    is_wrapper = not has_form or (lists[0] in (*CONVERSATIONS, "text") and not are_messages(items))
+    return list(items) if is_wrapper else [content]
+
+
+def _numbered(word: str, records: Sequence[Any]) -> Records:
+    return [(f"{word} {number}", record) for number, record in enumerate(records, start=1)]
+
+
+def _find_header(text: str, num_rows: int) -> list[str]:
+    """Return the cells that name a known form in the first rows of a table."""
+    rows = [
+        {field_name(cell): cell for cell in row}
+        for candidate in CsvText.candidates(text, has_text=True)
+        for row in candidate.preview()[:num_rows]
+    ]
+    found = ([row[n] for n in form] for form in FORMS for row in rows if row.keys() >= set(form))
+    return next(found, [])
+
+
+def _table_records(text: str) -> tuple[Records, list[str]]:
+    if not (wanted := _find_header(text, MAX_TITLE_ROWS)):
+        first_line = text.strip().partition("\n")[0]
+        raise JobError(
+            f"The table starts with {first_line!r:.80}, but needs a header with the columns "
+            f"{KNOWN_FORMS}. Add or rename them."
+        )
+    table = parse_csv(text, wanted, texts=[*wanted, *PROMPTS, *CONTEXTS, *SYSTEM_PROMPTS])
+    names = [name or f"column {number}" for number, name in enumerate(table.names, start=1)]
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise JobError(f"The column {repeated[0]} occurs more than once. Rename all but one.")
+    records = [
+        (f"line {line}", {n: c for n, c in zip(names, row, strict=True) if c or n in table.names})
+        for line, row in zip(table.line_numbers, table.rows, strict=True)
+    ]
+    return records, [*table.notes]
+
+
+def _text_records(text: str) -> tuple[Records, list[str]]:
+    """Read one document, unless the file holds JSON or a table, as spreadsheets save them."""
+    if re.match(r'\s*(\[\s*)?\{\s*"', text):
+        return _json_records(text, is_lines=False), []
+    if len(_find_header(text.lstrip().partition("\n")[0], 1)) > 1:
+        return _table_records(text)
+    return [("line 1", {"text": text.strip("\n")})], []
+
+
+def _parquet_records(path: Path) -> Records:
+    require_package("pyarrow", "a Parquet file")
+    from pyarrow import ArrowException, parquet
+
+    try:
+        rows = parquet.read_table(path).to_pylist()
+    except ArrowException as error:
+        raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
+    return _numbered("row", [{k: without_nulls(v) for k, v in row.items()} for row in rows])
+
+
+def without_nulls(value: Any) -> Any:
+    """Remove null fields, with which Parquet gives each object the fields of all other rows."""
+    if isinstance(value, dict):
+        return {name: without_nulls(each) for name, each in value.items() if each is not None}
+    return [without_nulls(each) for each in value] if isinstance(value, list) else value
