@@ -79,7 +79,8 @@ def trained(tokenizer, example) -> str:
 def test_responses_are_labelled_and_follow_the_prompts_of_generation(tmp_path, template, expected):
     tokenizer, messages = byte_tokenizer(template), chat("Aé", "Aé", "and?", "😀 b", "thanks")
     examples, notes = tokenize_file(write(tmp_path, {"messages": messages}), tokenizer, 200)
-    assert ([trained(tokenizer, each) for each in examples], notes) == (expected, [])
+    assert [trained(tokenizer, each) for each in examples] == expected
+    assert ["after the last response" in note for note in notes] == [True]
     for example, position in ((examples[0], 1), (examples[-1], 3)):
         prompt = render_prompt(tokenizer, messages[:position])
         assert example["input_ids"][: len(prompt)].tolist() == prompt

@@ -93,7 +93,7 @@ def test_texts_conversations_transforms_and_empty_cells():
         ([], {}, "is empty"),
         ({"text": ["a"]}, {}, "is a dict"),
         (datasets.DatasetDict(train=datasets.Dataset.from_dict({})), {}, "splits .'train'"),
-        (["chats.jsonl"], {}, "list of files"),
+        (["chats.jsonl", "typo.jsonl"], {}, "Cannot read .*typo"),
         (["a", {"text": b"bytes"}], {}, "Line 2: .*bytes"),
         (["a", "b"], {"validation": [5]}, "validation-.*Line 1"),
         (["a"], {"lora": 0}, "`lora` is 0"),

@@ -46,7 +46,7 @@ def test_record_forms_give_the_same_conversation(tmp_path, record):
     [
         ("a.jsonl", ("\r\n" + LINE).encode("utf-16"), "line 2"),
         ("a.json", json.dumps([PAIR], indent=2), "line 2"),
-        ("a.json", json.dumps({"version": 1, "data": [PAIR]}), "record 1"),
+        ("a.json", json.dumps({"data": [PAIR]}), "record 1"),
         ("a.json", json.dumps({"conversations": [{"messages": MESSAGES}]}), "record 1"),
         ("a.json", json.dumps({"messages": MESSAGES}, indent=2), "record 1"),
         ("a.json", json.dumps({"question": {"0": "Größe?"}, "answer": {"0": "42"}}), "record 1"),
@@ -80,7 +80,7 @@ def test_parquet_does_not_give_a_tool_the_arguments_of_other_rows(tmp_path):
     parquet.write_table(table, tmp_path / "a.parquet")
     chats, _ = read_chats(tmp_path / "a.parquet")
     assert [chat.messages[1]["tool_calls"][0]["function"] for chat in chats] == tools
-    assert [chat.tools[0] for chat in chats] == tools
+    assert [chat.tools[0]["function"] for chat in chats] == tools
 
 
 def test_a_prompt_and_its_completion_can_be_messages_in_json(tmp_path):
@@ -145,7 +145,7 @@ def test_all_bad_records_of_a_json_list_are_listed(tmp_path):
         ("a.csv", "question,answer\nGröße?,42\n".encode("cp1252"), "line 2 is not in UTF-8"),
         ("a.json", "[]", "No record has a response"),
         ("a.csv", "\n", "The file is empty"),
-        ("a.xlsx", "PK", "Use a .jsonl"),
+        ("a.docx", "PK", "Use a .jsonl"),
         ("a.parquet", "PK", "not valid Parquet"),
     ],
 )

@@ -22,7 +22,7 @@ from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
-from coterie.llm.chat_files import saved_records
+from coterie.llm.chat_files import file_names, saved_records
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback
@@ -42,6 +42,9 @@ class Options(TypedDict, total=False):
     lr: PositiveFloat
     max_length: Annotated[int, Field(ge=2)]
     validation: Any
+    columns: Mapping[str, str]
+    keep: str | Sequence[str]
+    ignore: str | Sequence[str]
     seed: int
     bits: Literal[32, 16, 8, 4]
     trust_remote_code: bool
@@ -62,16 +65,17 @@ class Options(TypedDict, total=False):
     show: EventCallback
 
 
-def finetune(model: str | Path, data: Any, **options: Unpack[Options]) -> RunResult:
+def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options]) -> RunResult:
     """Fine-tune a language model on conversations or texts, as `coterie finetune` does.
 
     The job file NAME.yaml is written into the working directory. Records that are in memory are
     saved beside it as JSON Lines, so that agents can read them and the run can be resumed.
 
     Args:
-        model: A name on the Hugging Face Hub, or a model folder.
-        data: A file, a list of records, a `datasets.Dataset` or a `pandas.DataFrame`. A record is a
-            text, a list of messages, or a dictionary in one of the forms that the command reads.
+        model: A name on the Hugging Face Hub, a model folder, or an earlier run or its result.
+        data: A file, a list of files, a dataset on the Hub, a list of records, a `datasets.Dataset`
+            or a `pandas.DataFrame`. A record is a text, a list of messages, or a dictionary in one
+            of the forms that the command reads.
         **options: The keyword arguments below, and these options of the command: `name`, `epochs`,
             `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`,
             `trust_remote_code`, `agents`, `stages`, `memory`, `speeds`, `strategy`, `exact`,
@@ -80,6 +84,9 @@ def finetune(model: str | Path, data: Any, **options: Unpack[Options]) -> RunRes
 
     Keyword Args:
         validation: The fraction of the records to hold out, or records in any form of `data`.
+        columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
+        keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
+        ignore: The fields that have no meaning for training.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
         show: A function that is called with each event, instead of showing progress on the screen.
@@ -93,6 +100,7 @@ def finetune(model: str | Path, data: Any, **options: Unpack[Options]) -> RunRes
     """
     given = checked_options("coterie.finetune", options, Options)
     runs, show = Path(given.pop("runs", DEFAULT_RUNS_FOLDER)), given.pop("show", None)
+    model = model.folder if isinstance(model, RunResult) else model
     if not isinstance(model, str | os.PathLike):
         raise JobError(
             f"`model` is a {type(model).__name__}, but must be a name on the Hub or a folder. Save "
@@ -102,20 +110,27 @@ def finetune(model: str | Path, data: Any, **options: Unpack[Options]) -> RunRes
         raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
     write_output = write_lines if show is None else _write_warnings
     with ExitStack() as files:
-        if not isinstance(data, str | os.PathLike):
-            data = files.enter_context(saved_records(data, "data"))
+        if not (names := file_names(data)):
+            names = [str(files.enter_context(saved_records(data, "data")))]
             given.setdefault("name", DEFAULT_NAME)
-        if not isinstance(given.get("validation", ""), str | os.PathLike | int | float):
+        if held_out := file_names(given.get("validation")):
+            given["validation"] = held_out[0]
+            if len(held_out) > 1:
+                given["overrides"] = {"task.validation": held_out, **given.get("overrides", {})}
+        elif not isinstance(given.get("validation", 0), int | float):
             saved = saved_records(given["validation"], "validation")
             given["validation"] = files.enter_context(saved)
         flags = _command_options(given)
-        path, prepared = write_job(os.fspath(model), Path(data), flags, write_output)
+        path, prepared = write_job(os.fspath(model), names, flags, runs, write_output)
     return _train(Finetuning.start(path, prepared, flags, runs, write_output), flags, runs, show)
 
 
 def _command_options(given: dict[str, Any]) -> FinetuneOptions:
     if "validation" in given:
         given["validation"] = str(given["validation"])
+    given["columns"] = [f"{role}={name}" for role, name in given.get("columns", {}).items()]
+    for key in given.keys() & {"keep", "ignore"}:
+        given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
     if "speeds" in given:
         given["speeds"] = ",".join(map(str, given["speeds"]))
     if not isinstance(given.get("resume", False), bool):

@@ -45,7 +45,8 @@ OPTION_SECTIONS = {
     },
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
-        "Training": "steps batch lr max-length validation seed trust-remote-code set",
+        "Training": "steps batch lr max-length seed trust-remote-code set",
+        "Data": "validation columns keep ignore",
         **_TRAINING,
     },
     "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},

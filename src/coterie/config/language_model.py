@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
+from coterie.config.chat_options import ChatOptions, ColumnRole, Condition
 from coterie.config.fields import Flag, JobSection, Positive, with_short_form
 
 Name = Annotated[str, Field(min_length=1)]
+Names = Annotated[list[Name], Field(min_length=1)]
 
 
 class LoraSpec(JobSection):
@@ -55,12 +57,21 @@ class LanguageModelSpec(JobSection):
     revision: Name | None = None
     """The branch, tag or commit of a model on the Hub. A run replaces it with the commit, or with
     the SHA-256 of a folder's weights, so that it always loads the same base model."""
-    train: Name
-    """The file of conversations or texts."""
-    validation: Annotated[float, Field(strict=True, ge=0, lt=1)] | Name | None = None
+    train: Name | Names
+    """The conversations or texts: a file, a list or pattern of files, or a dataset on the Hub."""
+    validation: Annotated[float, Field(strict=True, ge=0, lt=1)] | Name | Names | None = None
     """The fraction of `train` that is held out, or a file of validation examples. By default 5% of
     the records are held out, but at most 200. With 0, the test loss is measured on training
     examples."""
+    columns: dict[ColumnRole, Name] = Field(default_factory=dict)
+    """Your own names for the parts of a record, such as `{prompt: ticket, response: reply}`."""
+    keep: list[Name] = Field(default_factory=list)
+    """The conditions that a response must meet to be trained on, such as `rating>=4`."""
+    ignore: list[Name] = Field(default_factory=list)
+    """The fields that have no meaning for training, such as a `label` that names a topic."""
+    data_version: Literal[1, 2] = 1
+    """With 2, which `coterie finetune` writes, responses that are marked as bad are skipped, and
+    duplicates stay on one side of the validation split. With 1, marks only cause a warning."""
     max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
     """The number of tokens after which an example is truncated. The model's context also limits
     it."""
@@ -79,6 +90,18 @@ class LanguageModelSpec(JobSection):
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     trust_remote_code: Flag = False
     """Whether Python code that comes with the model may run."""
+
+    @field_validator("keep")
+    @classmethod
+    def _check_conditions(cls, conditions: list[str]) -> list[str]:
+        for text in conditions:
+            Condition.parse(text)
+        return conditions
+
+    @property
+    def chat_options(self) -> ChatOptions:
+        """The keys that say how records are read."""
+        return ChatOptions(self.columns, self.keep, self.ignore, self.data_version)
 
     @property
     def scores(self) -> tuple[str, ...]:

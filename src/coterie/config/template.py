@@ -168,7 +168,7 @@ def job_text(name: str, values: Mapping[str, Any], editor_schema: str = "") -> s
 
 
 def _section_entry(key: str, value: Any) -> str:
-    if key != "columns":
+    if key != "columns" or isinstance(value, dict):
         return f"  {key}: {write_inline(value)}"
     head = "  columns:  # Delete a line to leave its column out."
     return "\n".join([head, *(f"    - {write_inline(column)}" for column in value)])

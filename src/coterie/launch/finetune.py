@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from coterie.config.chat_options import DATA_VERSION
+from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config, load_tokenizer
+from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
-from coterie.llm.chat_examples import IGNORED, ChatExamples, load_examples
+from coterie.llm.chat_examples import IGNORED, ChatExamples, load_job_examples
 from coterie.llm.chat_template import PLAIN_TEMPLATE, end_of_turn, render_prompt
 from coterie.llm.chats import Chat
-from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -62,23 +64,44 @@ class FinetuningJob:
     tokenizer: Any
 
 
-def finetuning_job(name: str, task: Mapping[str, Any], overrides: Sequence[str]) -> FinetuningJob:
-    """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
-    draft = with_overrides(_job_values(name, task, 1.0, {}, 1), overrides)
+def names_in_job(source: DataSource) -> str | list[str]:
+    """Return files as the user has named them, and datasets on the Hub with their commits."""
+    if any(map(is_on_hub, source.names)):
+        return source.job_value()
+    names = [Path(name).as_posix() for name in source.names]
+    return names[0] if len(names) == 1 else names
+
+
+def _draft(
+    name: str, task: Mapping[str, Any], lr: float, overrides: Sequence[str]
+) -> tuple[Job, LanguageModelSpec, bool]:
+    """Return the job before its data is read, its task, and whether the user has set a limit."""
+    draft = with_overrides(_job_values(name, task, lr, {}, 1), overrides)
     job = parse_job({**draft, "until": draft.get("until") or {"epochs": 1}}, "The job")
-    if not isinstance(spec := job.task, LanguageModelSpec):
+    if not isinstance(job.task, LanguageModelSpec):
         raise JobError("coterie finetune trains only language models. Do not set `task.kind`.")
-    root = Path(job.root)
-    config, tokenizer = _open_model(spec, root)
+    return job, job.task, bool(draft.get("until"))
+
+
+def finetuning_job(
+    name: str,
+    task: Mapping[str, Any],
+    overrides: Sequence[str],
+    data_version_of: Callable[[Job], int] = lambda job: DATA_VERSION,
+) -> FinetuningJob:
+    """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    job, spec, has_limit = _draft(name, task, 1.0, overrides)
+    config, tokenizer = _open_model(spec, Path(job.root))
     max_length = _max_length(spec, config)
-    validation = root / spec.validation if isinstance(spec.validation, str) else spec.validation
-    data = load_examples(root / spec.train, tokenizer, max_length, validation)
+    lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
+    if (version := data_version_of(_draft(name, task, lr, overrides)[0])) > 1:
+        task = {**task, "data_version": version}
+    data = load_job_examples(_draft(name, task, lr, overrides)[1], job.root, tokenizer, max_length)
     steps_per_epoch = math.ceil(len(data.train) / job.batch)
-    until = job.until if draft.get("until") else {}
+    until = job.until if has_limit else {}
     default = {} if until.keys() & {"epochs", "steps", "minutes"} else _epochs(steps_per_epoch)
     limits = {**default, **until}
     num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
-    lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
     values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
     values["batch"] = min(DEFAULT_BATCH, len(data.train))
     description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
@@ -135,11 +158,6 @@ def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
         raise JobError(
             f"{spec.model} is a file, but the model must be a folder or a name on the Hugging Face "
             "Hub. The model comes first: coterie finetune MODEL DATA"
-        )
-    if (path / EVENTS_FILE).is_file():
-        raise JobError(
-            f"{spec.model} is a run, but fine-tuning starts from a model. Create one with: "
-            f"coterie export {spec.model} --to huggingface --merge"
         )
     source, revision = locate(spec, root)
     config = load_config(source, revision, spec.trust_remote_code)

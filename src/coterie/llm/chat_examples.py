@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+import json
+from collections.abc import Hashable, Sequence
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.sample_files import reading
-from coterie.errors import JobError
-from coterie.llm.chat_rendering import Span, num_shared, render_chat
+from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.data_file import DataFile
+from coterie.data.progress import progress
+from coterie.data.sources import Data, DataSource, files_of, reading
 from coterie.llm.chat_template import (
     PLAIN_TEMPLATE,
-    end_of_turn,
 )
-from coterie.llm.chats import Chat, note_places, read_chats
+from coterie.llm.chat_tokens import Record, TokenizedFile, size_of
+from coterie.llm.chats import Chat, read_chats
+from coterie.llm.token_cache import Arrays, cached_arrays
+from coterie.llm.validation_split import held_out_records
 
 IGNORED = -100  # the label of a token that is not trained on
-VALIDATION_FRACTION = 0.05
-MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
 
 
 class Example(TypedDict):
@@ -48,10 +53,23 @@ class ChatExamples:
         return sum(len(example["input_ids"]) for example in self.train)
 
 
-def load_examples(
-    path: Path, tokenizer: Any, max_length: int, validation: float | Path | None = None
+def load_job_examples(
+    spec: LanguageModelSpec, root: str | Path, tokenizer: Any, max_length: int
 ) -> ChatExamples:
-    """Read and tokenize a file, and split it in the same way on every machine.
+    """Call `load_examples` with the keys of a job."""
+    train, given = DataSource.of(spec.train, root), spec.validation
+    validation = DataSource.of(given, root) if isinstance(given, str | list) else given
+    return load_examples(train, tokenizer, max_length, validation, spec.chat_options)
+
+
+def load_examples(
+    path: Data,
+    tokenizer: Any,
+    max_length: int,
+    validation: float | Data | None = None,
+    options: ChatOptions = DEFAULT_OPTIONS,
+) -> ChatExamples:
+    """Read and tokenize a file, and split it in the same way on every machine, with a cache.
 
     If the file has conversations and the tokenizer has no chat template, the tokenizer is given
     `PLAIN_TEMPLATE`, so that it is saved with the template that the model is trained on.
@@ -62,140 +80,129 @@ def load_examples(
         max_length: The largest number of tokens in an example.
         validation: The fraction of the records to hold out, or a file of validation records. By
             default, 5 % of the records are held out, but at most 200.
+        options: How the records are read.
 
     Raises:
         JobError: If a file cannot be read, has a bad record, or has nothing to train on.
     """
-    data = _tokenize(path, tokenizer, max_length)
-    train, notes, num_truncated = data.records, data.notes, len(data.truncated)
-    if isinstance(validation, Path):
-        other = _tokenize(validation, tokenizer, max_length)
-        held_out, notes = other.records, notes + other.notes
-        num_truncated += len(other.truncated)
-    elif validation == 0 or len(train) == 1:
-        held_out = [train[n] for n in sorted(_held_out(len(train), None))]
-        notes.append(f"{path}: Nothing is held out, so the test loss is measured on training data.")
-    else:
-        chosen = _held_out(len(train), validation)
-        held_out = [record for n, record in enumerate(train) if n in chosen]
-        train = [record for n, record in enumerate(train) if n not in chosen]
-    sample = held_out[0][0]
-    return ChatExamples(_flat(train), _flat(held_out), tuple(notes), num_truncated, sample)
+    files = files_of(path)
+    num_train_files, fraction = len(files), None if isinstance(validation, Data) else validation
+    if isinstance(validation, Data):
+        files = [*files, *files_of(validation)]
+    reader = _Reader(files, tokenizer, max_length, options)
+    settings = [max_length, num_train_files, fraction, asdict(options)]
+    arrays = cached_arrays(
+        files, tokenizer, settings, partial(reader.split, num_train_files, fraction)
+    )
+    about, examples = json.loads(arrays["about"].tobytes()), _examples(arrays)
+    if about["has_conversations"] and not tokenizer.chat_template:
+        tokenizer.chat_template = PLAIN_TEMPLATE
+    return ChatExamples(
+        examples[: about["num_train"]],
+        examples[about["num_train"] :],
+        tuple(f"{path if n is None else files[n]}: {note}" for n, note in about["notes"]),
+        about["num_truncated"],
+        Chat(**about["sample"]),
+    )
 
 
-def tokenize_file(path: Path, tokenizer: Any, max_length: int) -> tuple[list[Example], list[str]]:
+def tokenize_file(
+    path: Data, tokenizer: Any, max_length: int, options: ChatOptions = DEFAULT_OPTIONS
+) -> tuple[list[Example], list[str]]:
     """Return all examples of a file, and warnings about it."""
-    data = _tokenize(path, tokenizer, max_length)
-    return _flat(data.records), data.notes
-
-
-def _held_out(count: int, fraction: float | None) -> set[int]:
-    """Choose records by a hash, which unlike a random generator is the same in every version."""
-    default = min(VALIDATION_FRACTION * count, MAX_VALIDATION_RECORDS)
-    size = max(1, min(round(default if fraction is None else fraction * count), count - 1))
-    return set(sorted(range(count), key=lambda n: hashlib.sha256(b"%d" % n).digest())[:size])
-
-
-def _flat(records: Sequence[tuple[Chat, list[Example]]]) -> list[Example]:
-    return [example for _, examples in records for example in examples]
+    files = files_of(path)
+    reader = _Reader(files, tokenizer, max_length, options)
+    examples = _examples(_joined(reader.read(range(len(files)))))
+    return examples, [f"{path if n is None else files[n]}: {note}" for n, note in reader.notes]
 
 
 @dataclass
-class _Tokenized:
-    """The examples of each record, which stay on the same side of the validation split."""
-
+class _Reader:
+    files: Sequence[DataFile]
     tokenizer: Any
     max_length: int
-    end_token: str | None
-    notes: list[str]
-    records: list[tuple[Chat, list[Example]]] = field(default_factory=list)
-    truncated: list[str] = field(default_factory=list)
-    skipped: list[str] = field(default_factory=list)
+    options: ChatOptions
+    # Notes have the number of their file, because another job may reach it by another path.
+    notes: list[tuple[int | None, str]] = field(default_factory=list)
+    num_truncated: int = 0
+    has_conversations: bool = False
 
-    def add_conversation(self, chat: Chat) -> None:
-        examples = []
-        for text, spans in render_chat(self.tokenizer, chat, self.end_token):
-            ids, is_response = _encode(self.tokenizer, text, spans)
-            labels = np.where(is_response, ids, IGNORED)[: self.max_length]
-            trained = np.flatnonzero(labels[1:] != IGNORED)
-            if len(trained) == 0:
-                self.skipped.append(chat.place)
-                continue
-            if len(ids) > self.max_length:
-                self.truncated.append(chat.place)
-            end = trained[-1] + 2  # Tokens after the last label would only cost time.
-            examples.append(Example(input_ids=ids[:end].copy(), labels=labels[:end].copy()))
-        if examples:
-            self.records.append((chat, examples))
+    def read(self, numbers: range, is_training: bool = False) -> list[Record]:
+        records = []
+        for number in numbers:
+            chats, notes = read_chats(path := self.files[number], self.options, is_training)
+            size = sum(map(size_of, chats))
+            with reading(path), progress(f"Tokenizing {path}", size) as advance:
+                data = TokenizedFile(chats, self.tokenizer, self.max_length, advance)
+            records += data.records
+            self.notes += [(number, note) for note in (*notes, *data.notes())]
+            self.num_truncated += len(data.truncated)
+            self.has_conversations |= any(chat.messages for chat in chats)
+        return records
 
-    def add_text(self, chat: Chat) -> None:
-        """Split a text into pieces that overlap by one token, so that each token is predicted."""
-        tokens = self.tokenizer(chat.text, verbose=False)["input_ids"]
-        if (eos := self.tokenizer.eos_token_id) is not None and tokens[-1:] != [eos]:
-            tokens = [*tokens, eos]
-        if len(tokens) < 2:
-            raise JobError("The text has only one token. Remove it.")
-        for start in range(0, len(tokens) - 1, self.max_length - 1):
-            ids = np.array(tokens[start : start + self.max_length], np.int64)
-            piece = Chat(chat.place, text=self.tokenizer.decode(ids, skip_special_tokens=True))
-            self.records.append((piece, [Example(input_ids=ids, labels=ids)]))
-
-
-def _tokenize(path: Path, tokenizer: Any, max_length: int) -> _Tokenized:
-    chats, notes = read_chats(path)
-    has_conversations = any(chat.messages for chat in chats)
-    if has_conversations and not tokenizer.chat_template:
-        tokenizer.chat_template = PLAIN_TEMPLATE
-    end_token = end_of_turn(tokenizer) if has_conversations else None
-    data = _Tokenized(tokenizer, max_length, end_token, notes)
-    with reading(path):
-        for chat in chats:
-            try:
-                (data.add_conversation if chat.messages else data.add_text)(chat)
-            except JobError as error:
-                raise JobError(f"{chat.place.capitalize()}: {error}") from None
-        if not data.records:
-            raise JobError(
-                f"No response starts within the first {max_length} tokens of its conversation. "
-                "Raise --max-length, or `max_length` in the job."
-            )
-    total = len(_flat(data.records))
-    cut = f"Truncated {len(data.truncated):,} of {total:,} examples to {max_length} tokens"
-    notes += note_places(cut, data.truncated)
-    notes += note_places(
-        f"Skipped because no response starts within {max_length} tokens", data.skipped
-    )
-    notes += note_places(
-        "A message contains one of the model's special tokens, which is not read as plain text",
-        _with_special_tokens(chats, tokenizer.all_special_tokens),
-    )
-    data.notes = [f"{path}: {note}" for note in notes]
-    return data
-
-
-def _with_special_tokens(chats: Sequence[Chat], tokens: Sequence[str]) -> list[str]:
-    return [
-        chat.place
-        for chat in chats
-        if any(token in message["content"] for message in chat.messages for token in tokens)
-    ]
-
-
-def _encode(
-    tokenizer: Any, text: str, spans: Sequence[Span]
-) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-    """Return the tokens of a text, and whether each of them overlaps one of the spans."""
-    has_offsets = bool(getattr(tokenizer, "is_fast", False))
-    options = {"add_special_tokens": False, "verbose": False}
-    encoded = tokenizer(text, return_offsets_mapping=has_offsets, **options)
-    ids = np.array(encoded["input_ids"], np.int64)
-    is_response = np.zeros(len(ids), np.bool_)
-    ends = np.array([end for _, end in encoded["offset_mapping"]]) if has_offsets else None
-    for span in spans:
-        if ends is not None:
-            first, last = np.searchsorted(ends, span, side="right")
+    def split(self, num_train_files: int, fraction: float | None) -> Arrays:
+        """Read all files, and return the training examples followed by the held-out ones."""
+        train = self.read(range(num_train_files), is_training=True)
+        if held_out := self.read(range(num_train_files, len(self.files))):
+            self._report_overlap(train, held_out, "Remove them from one of the files.")
         else:
-            prefixes = (tokenizer(text[:end], **options)["input_ids"] for end in span)
-            first, last = (num_shared(each, encoded["input_ids"]) for each in prefixes)
-        is_response[first:last] = True
-    return ids, is_response
+            train, held_out = self._hold_out(train, fraction)
+        sample, (tokens, *_) = held_out[0]
+        if not sample.messages:
+            text = self.tokenizer.decode(tokens.ids, skip_special_tokens=True)
+            sample = Chat(sample.place, text=text)
+        about = {
+            "num_train": sum(len(examples) for _, examples in train),
+            "notes": self.notes,
+            "num_truncated": self.num_truncated,
+            "has_conversations": self.has_conversations,
+            "sample": asdict(sample),
+        }
+        encoded = np.frombuffer(json.dumps(about, default=str).encode(), np.uint8)
+        return {**_joined([*train, *held_out]), "about": encoded}
+
+    def _hold_out(
+        self, records: list[Record], fraction: float | None
+    ) -> tuple[list[Record], list[Record]]:
+        positions, is_grouped = range(len(records)), self.options.data_version > 1
+        keys: Sequence[Hashable] = [*map(_key, records)] if is_grouped else positions
+        if fraction == 0 or len(set(keys)) == 1:
+            note = "Nothing is held out, so the test loss is measured on training data."
+            self.notes.append((None, note))
+            return records, [records[n] for n in sorted(held_out_records(positions, None))]
+        chosen = held_out_records(keys, fraction)
+        train = [record for n, record in enumerate(records) if n not in chosen]
+        held_out = [records[n] for n in sorted(chosen)]
+        if not is_grouped:
+            self._report_overlap(train, held_out, "Set `task.data_version` to 2 in a new run.")
+        return train, held_out
+
+    def _report_overlap(self, train: list[Record], held_out: list[Record], remedy: str) -> None:
+        known = set(map(_key, train))
+        if num := sum(_key(record) in known for record in held_out):
+            note = (
+                f"{num:,} of {len(held_out):,} validation records are also trained on, so the test "
+                f"loss is too low. {remedy}"
+            )
+            self.notes.append((None, note))
+
+
+def _key(record: Record) -> bytes:
+    """Identify a record by what the model sees, so that its form and its ID do not matter."""
+    return hashlib.sha256(b"".join(tokens.ids.tobytes() for tokens in record[1])).digest()
+
+
+def _joined(records: Sequence[Record]) -> Arrays:
+    examples = [tokens for _, each in records for tokens in each]
+    return {
+        "ids": np.concatenate([tokens.ids for tokens in examples]),
+        "is_label": np.concatenate([tokens.is_label for tokens in examples]),
+        "bounds": np.cumsum([0, *(len(tokens.ids) for tokens in examples)]),
+    }
+
+
+def _examples(arrays: Arrays) -> list[Example]:
+    ids, is_label = arrays["ids"].astype(np.int64), arrays["is_label"]
+    labels = ids if is_label.all() else np.where(is_label, ids, IGNORED)
+    bounds = pairwise(arrays["bounds"].tolist())
+    return [Example(input_ids=ids[start:stop], labels=labels[start:stop]) for start, stop in bounds]

@@ -12,8 +12,23 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from coterie.config.data_names import is_on_hub
 from coterie.errors import JobError
 from coterie.llm.chat_records import without_nulls
+
+
+def file_names(data: object) -> list[str]:
+    """Return the files that an argument names, or none if it holds records.
+
+    A list of strings holds texts unless one of them is a file, so that a misspelled name among
+    others causes an error.
+    """
+    if isinstance(data, str | os.PathLike):
+        return [os.fspath(data)]
+    if not isinstance(data, list | tuple) or not all(isinstance(e, str | Path) for e in data):
+        return []
+    has_file = any(isinstance(e, Path) or is_on_hub(e) or os.path.isfile(e) for e in data)
+    return [*map(str, data)] if has_file else []
 
 
 @contextmanager
@@ -72,8 +87,6 @@ def _records(data: Any, name: str) -> Iterable[Any]:
             f"`{name}` is a {type(data).__name__}. Pass a file, a list of records, a "
             "datasets.Dataset or a pandas.DataFrame."
         )
-    if data and all(isinstance(each, str | Path) and os.path.isfile(each) for each in data):
-        raise JobError(f"`{name}` is a list of files. Pass one file, or a list of their records.")
     return data
 
 

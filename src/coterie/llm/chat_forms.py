@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Any
 
 CONVERSATIONS = ("messages", "conversations", "conversation")
 PROMPTS = ("instruction", "prompt", "question", "input", "user")
@@ -18,9 +21,46 @@ KNOWN_FORMS = (
     "`messages`, `conversations`, `instruction` and `output`, `prompt` and `completion`, "
     "`question` and `answer`, or `text`"
 )
-SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "bot": "assistant", "model": "assistant"}
+COLUMN_NAMES = {
+    "messages": CONVERSATIONS,
+    "prompt": PROMPTS,
+    "context": CONTEXTS,
+    "response": RESPONSES,
+    "system": SYSTEM_PROMPTS,
+    "tools": ("tools",),
+    "text": ("text",),
+}
+NAME_COLUMNS = "Add them, or name your own, as in --columns prompt=NAME,response=NAME."
+SHAREGPT_ROLES = {
+    "human": "user",
+    **dict.fromkeys(("gpt", "bot", "model"), "assistant"),
+    **dict.fromkeys(("observation", "function_response", "tool_response"), "tool"),
+}
+CALL_ROLES = ("function_call", "tool_call")
 
 
+def is_filled(value: object) -> bool:
+    """Return whether a field has a value. pandas writes NaN for an empty cell."""
+    return value not in (None, "", []) and not (isinstance(value, float) and math.isnan(value))
+
+
+def leaves(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values at any depth with their paths. The items of a list share its path.
+
+    >>> [*leaves({"Votes": [{"up": 1}, {"up": 0}]})]
+    [('votes.up', 1), ('votes.up', 0)]
+    """
+    if isinstance(value, dict):
+        for name, each in value.items():
+            yield from leaves(each, f"{path}.{field_name(name)}" if path else field_name(name))
+    elif isinstance(value, list):
+        for each in value:
+            yield from leaves(each, path)
+    else:
+        yield path, value
+
+
+@lru_cache(maxsize=4096)
 def field_name(name: str) -> str:
     return "_".join(name.replace("\ufeff", "").replace("\u200b", "").lower().split())
 

@@ -1,4 +1,4 @@
-"""Reads conversations and texts for fine-tuning from JSON, CSV, Parquet and text files.
+"""Reads conversations and texts for fine-tuning from the records of a file.
 
 Every record becomes a `Chat`, is reported in a note, or causes an error that names its line.
 """
@@ -6,30 +6,43 @@ Every record becomes a `Chat`, is reported in a note, or causes an error that na
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from coterie.data.sample_files import reading
+from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions, ColumnRole, Condition
+from coterie.data.data_file import DataFile
+from coterie.data.sources import files_of, reading
 from coterie.errors import JobError
 from coterie.llm.chat_forms import (
+    CALL_ROLES,
+    COLUMN_NAMES,
     CONTEXTS,
     CONVERSATIONS,
     FORMS,
     KNOWN_FORMS,
+    NAME_COLUMNS,
     PROMPTS,
     RESPONSES,
     SHAREGPT_ROLES,
     SYSTEM_PROMPTS,
     are_messages,
     field_name,
+    is_filled,
+    leaves,
 )
+from coterie.llm.chat_marks import IN_MESSAGE, Marks
 from coterie.llm.chat_records import Records, read_records
 from coterie.llm.chat_template import Message, Tools, check_messages, check_text
 from coterie.runs.log.event_text import join_some
+
+MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
+MAX_TEXT_CHARS = 100_000_000
+# A conversation is rendered again for each response, and is tokenized in one piece.
+MAX_CONVERSATION_CHARS, MAX_MESSAGES = 2_000_000, 1_000
+MAX_LISTED_FIELDS = 40
 
 
 @dataclass(frozen=True)
@@ -54,25 +67,58 @@ class Chat:
         ]
 
 
-def read_chats(path: Path) -> tuple[list[Chat], list[str]]:
+def read_chats(
+    path: Path | DataFile, options: ChatOptions = DEFAULT_OPTIONS, is_training: bool = True
+) -> tuple[list[Chat], list[str]]:
     """Return the conversations and texts in a file, and warnings about it.
+
+    Only a file for training must have all the fields that the options name.
 
     Raises:
         JobError: If the file cannot be read, has a bad record, or has nothing to train on.
     """
+    [file] = files_of(path)
     with reading(path):
-        records, notes = read_records(path)
-        chats, unread = _parse_records(records)
-        usable = [chat for chat in chats if chat.responses or chat.text.strip()]
-        empty = [chat.place for chat in chats if not (chat.responses or chat.text.strip())]
-        if not usable:
+        records, notes = read_records(file, header_forms(options))
+        parser = _Parser(records, options)
+        while not is_training and (fewer := parser.applicable_options()) != parser.options:
+            parser = _Parser(records, fewer)
+        parser.check()
+        if not parser.chats:
             raise JobError(
-                "No record has a response or a text to train on. Add the assistant's responses."
+                "Every response is marked as bad or excluded by --keep. Check the marks."
+                if parser.excluded
+                else "No record has a response or a text to train on. Add the responses."
             )
-    notes += note_places("Skipped because there is no response or text to train on", empty)
-    if unread:
-        notes.append(f"These fields are not used for training: {join_some(unread, ', '):.200}.")
-    return usable, notes
+    return parser.chats, notes + parser.notes()
+
+
+def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
+    """Return the sets of columns by which the header of a table is found."""
+    own = tuple(map(field_name, options.columns.values()))
+    return [own, *FORMS] if own else [*FORMS]
+
+
+def parse_prompts(
+    place: str, record: object, options: ChatOptions
+) -> Iterator[tuple[Chat, dict[str, Any]]]:
+    """Yield the chats of a record without their final responses, and the unused fields."""
+    for fields in _instances(_fields(record)):
+        for name in options.ignore:
+            fields.pop(field_name(name), None)
+        own = {role: name for role, name in options.columns.items() if field_name(name) in fields}
+        if "response" in options.columns and own:
+            own["response"] = options.columns["response"]
+        _rename(fields, own)
+        if fields.keys() & PROMPTS and fields.keys().isdisjoint((*RESPONSES, *CONVERSATIONS)):
+            fields["response"] = ""
+        chat = _take_chat(place, fields, options)
+        messages = _checked(chat.messages)
+        if messages and messages[-1]["role"] == "assistant":
+            messages.pop()
+        if not (messages or chat.text.strip()):
+            raise JobError("The record has no prompt. Add one, or remove the record.")
+        yield replace(chat, messages=messages), fields
 
 
 def note_places(text: str, places: Sequence[str]) -> list[str]:
@@ -80,23 +126,154 @@ def note_places(text: str, places: Sequence[str]) -> list[str]:
     return [f"{text}: {join_some([*dict.fromkeys(places)], ', ')}."] if places else []
 
 
-def _parse_records(records: Records) -> tuple[list[Chat], list[str]]:
-    """Return the chats and the names of unread fields, or report all bad records at once."""
-    chats: list[Chat] = []
-    unread: dict[str, None] = {}
-    problems: dict[str, JobError] = {}
-    for place, record in records:
-        try:
-            for fields in _instances(_fields(record)):
-                chats.append(_take_chat(place, fields))
-                unread.update(dict.fromkeys(fields))
-        except JobError as error:
-            problems[place] = error
-    if problems:
-        first, *others = problems
-        more = note_places("There are more bad records", others)
-        raise JobError(" ".join([f"{first.capitalize()}: {problems[first]}", *more]))
-    return chats, [*unread]
+def note_fields(text: str, paths: Iterable[str]) -> list[str]:
+    """Return a warning that lists fields, or none if there are no fields."""
+    names = [f"{path:.80}" for path in paths]
+    if len(names) > MAX_LISTED_FIELDS:
+        names[MAX_LISTED_FIELDS:] = [f"and {len(names) - MAX_LISTED_FIELDS:,} others"]
+    return [f"{text}: {', '.join(names)}."] if names else []
+
+
+class _Parser:
+    """Turns records into chats, and accounts for everything that it leaves out."""
+
+    def __init__(self, records: Records, options: ChatOptions) -> None:
+        self.options, self.marks = options, Marks(options)
+        self.chats: list[Chat] = []
+        self.excluded: list[str] = []
+        self._empty: list[str] = []
+        self._unanswered: list[str] = []
+        self._missing_columns = {*map(field_name, options.columns.values())}
+        self._problems: dict[str, str] = {}
+        for place, record in records:
+            try:
+                for fields in _instances(_fields(record)):
+                    self._add(place, fields)
+            except JobError as error:
+                self._problems[place] = str(error)
+            except RecursionError:
+                self._problems[place] = "The record is nested too deeply. Remove it."
+
+    def check(self) -> None:
+        """Report all bad records at once, or an option that names a field which no record has."""
+        if self._problems and not self._missing_columns:
+            first, *others = self._problems
+            more = note_places("There are more bad records", others)
+            raise JobError(" ".join([f"{first.capitalize()}: {self._problems[first]}", *more]))
+        if missing := self._missing_columns or self.marks.missing:
+            option = "--columns" if self._missing_columns else "--keep"
+            raise JobError(
+                f"{option} names the field `{min(missing)}`, which no record has. Correct the name."
+            )
+
+    def applicable_options(self) -> ChatOptions:
+        """Return the options without the columns, or else the conditions, that the file lacks."""
+        options, missing = self.options, self._missing_columns
+        if missing:
+            columns = {r: n for r, n in options.columns.items() if field_name(n) not in missing}
+            return replace(options, columns=columns)
+        absent = self.marks.missing
+        keep = [c for c in options.keep if field_name(Condition.parse(c).path) not in absent]
+        return replace(options, keep=keep) if absent else options
+
+    def notes(self) -> list[str]:
+        marks = self.marks
+        excluded = (
+            f"Skipped the responses that are marked as bad by {', '.join(sorted(marks.used))} "
+            f"({len(self.excluded):,} in all)"
+        )
+        disregarded = (
+            "Responses are trained on even if they are marked as bad. Set `task.data_version` to 2 "
+            "to respect these fields"
+        )
+        unused = (path for path in marks.unused if path not in marks.used)
+        return [
+            *note_places(excluded, self.excluded),
+            *note_places("Skipped because there is no response or text to train on", self._empty),
+            *note_places("The messages after the last response are not used", self._unanswered),
+            *note_fields("These fields are not used for training", unused),
+            *note_fields(disregarded, marks.disregarded),
+        ]
+
+    def _add(self, place: str, fields: dict[str, Any]) -> None:
+        self._missing_columns.difference_update(fields)
+        fields = {name: value for name, value in fields.items() if not self.marks.is_ignored(name)}
+        replaced = _rename(fields, self.options.columns)
+        self.marks.refuse_pairs(fields.items())
+        chat, num_excluded = _take_chat(place, fields, self.options), len(self.excluded)
+        if not self.marks.allows_record(fields | replaced, bool(chat.messages)):
+            self.excluded.append(place)
+            return
+        messages = _checked([self._judged(place, each) for each in chat.messages])
+        chat = Chat(place, messages, chat.tools, chat.text)
+        if self.options.data_version > 1:
+            _check_size(chat)
+        if chat.responses or chat.text.strip():
+            self.chats.append(chat)
+            if messages and messages[-1]["role"] != "assistant":
+                self._unanswered.append(place)
+        elif len(self.excluded) == num_excluded:
+            self._empty.append(place)
+
+    def _judged(self, place: str, message: Message) -> Message:
+        """Return the message without its marks, and with a weight of 0 if it is a bad response."""
+        marks = self.marks
+        extra = {name: value for name, value in message.items() if name not in MESSAGE_FIELDS}
+        if isinstance(parts := message["content"], list):
+            objects = (part for part in parts if isinstance(part, dict))
+            extra["content"] = [{k: p[k] for k in p if k not in ("type", "text")} for p in objects]
+            paths = (path for path, _ in leaves(extra["content"], "messages.content"))
+            marks.unused.update((path, None) for path in paths if not marks.is_ignored(path))
+        is_response = message["role"] == "assistant" and message.get("weight") != 0
+        if not marks.allows_message(extra, is_response):
+            self.excluded.append(place)
+            message = {**message, "weight": 0}
+        if not extra:
+            return message
+        paths_of = {name: IN_MESSAGE + name for name in extra if name != "content"}
+        spent = {n for n, p in paths_of.items() if p in marks.used or marks.is_ignored(p)}
+        return {name: value for name, value in message.items() if name not in spent}
+
+
+def _checked(messages: Sequence[Message]) -> list[dict[str, Any]]:
+    return check_messages(messages) if messages else []
+
+
+def _check_size(chat: Chat) -> None:
+    num_chars = sum(len(str(value)) for message in chat.messages for value in message.values())
+    for size, limit, unit in (
+        (len(chat.text), MAX_TEXT_CHARS, "characters"),
+        (num_chars + len(str(chat.tools or "")), MAX_CONVERSATION_CHARS, "characters"),
+        (len(chat.messages), MAX_MESSAGES, "messages"),
+    ):
+        if size > limit:
+            raise JobError(
+                f"The record has {size:,} {unit}, but the limit is {limit:,}. Split it into "
+                "several records, or remove it."
+            )
+
+
+def _rename(fields: dict[str, Any], columns: Mapping[ColumnRole, str]) -> dict[str, Any]:
+    """Give the user's columns their standard names, and return the fields that they replace."""
+    if not columns:
+        return {}
+    named: dict[str, Any] = {role: fields.get(field_name(name)) for role, name in columns.items()}
+    for name in columns.values():
+        fields.pop(field_name(name), None)
+    if "response" in named and "prompt" not in named:  # The conversation leads up to the response.
+        earlier = named.pop("messages", None)
+        if earlier is None and fields.keys().isdisjoint(PROMPTS):
+            earlier = _take(fields, CONVERSATIONS)[1]
+        if earlier:
+            named["prompt"] = earlier
+    rivals = [name for role in named for name in COLUMN_NAMES[role]]
+    if named.keys() & {"prompt", "response", "text"}:
+        rivals += CONVERSATIONS
+    if "text" in named:
+        rivals += [*PROMPTS, *RESPONSES]
+    replaced = {name: fields.pop(name) for name in rivals if name in fields}
+    fields.update(named)
+    return replaced
 
 
 def _fields(record: object) -> dict[str, Any]:
@@ -118,15 +295,19 @@ def _instances(fields: dict[str, Any]) -> list[dict[str, Any]]:
     if "instruction" not in fields or not isinstance(fields.get("instances"), list):
         return [fields]
     instances = fields.pop("instances")
-    return [{**fields, **_fields(each)} for each in instances] or [fields]
+    return [
+        fields
+        | own
+        | {f"{name} (outside instances)": fields[name] for name in own if name in fields}
+        for own in map(_fields, instances)
+    ] or [fields]
 
 
 def _take(fields: dict[str, Any], names: Sequence[str]) -> tuple[str, Any]:
     """Remove all empty fields among `names` and the first filled one, and return the latter."""
     for name in names:
         value = fields.pop(name, None)
-        is_nan = isinstance(value, float) and math.isnan(value)  # an empty cell in pandas
-        if value not in (None, "", []) and not is_nan:
+        if is_filled(value):
             return name, value
     return "", ""
 
@@ -139,13 +320,13 @@ def _as_text(name: str, value: object) -> str:
     return str(value) if type(value) in (int, float) else check_text(value, f"The field `{name}`")
 
 
-def _take_chat(place: str, fields: dict[str, Any]) -> Chat:
-    """Build a chat, and remove the fields that it uses."""
+def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat:
+    """Build a chat whose messages are not yet checked, and remove the fields that it uses."""
     names = set(fields)
     if not any(names.issuperset(form) for form in FORMS):
         raise JobError(
             f"The record has the fields {', '.join(fields) or 'of no known form':.200}, but needs "
-            f"{KNOWN_FORMS}. Add or rename them."
+            f"{KNOWN_FORMS}. {NAME_COLUMNS}"
         )
     if conversation := _take(fields, CONVERSATIONS)[1]:
         messages = _messages(_from_json(conversation, "The conversation"))
@@ -160,7 +341,13 @@ def _take_chat(place: str, fields: dict[str, Any]) -> Chat:
     tools = _from_json(_take(fields, ["tools"])[1] or [], "The field `tools`")
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise JobError("The field `tools` is not a list of objects. Correct it.")
-    return Chat(place, check_messages(messages), tools or None)
+    if options.data_version > 1:  # ShareGPT lists bare functions, unlike the requests of clients.
+        tools = [t if t.keys() & {"type", "function"} else _as_tool(t) for t in tools]
+    return Chat(place, messages, tools or None)
+
+
+def _as_tool(function: Mapping[str, Any]) -> dict[str, Any]:
+    return {"type": "function", "function": function}
 
 
 def _take_exchange(fields: dict[str, Any]) -> list[Any]:
@@ -174,11 +361,13 @@ def _take_exchange(fields: dict[str, Any]) -> list[Any]:
         raise JobError("The record has a response, but its prompt is empty. Add the prompt.")
     if isinstance(prompt := _messages_in_cell(prompt), list):
         response = _messages_in_cell(response)
-        earlier = [{**each, "weight": 0} for each in check_messages(_messages(prompt))]
+        earlier = [{**each, "weight": 0} for each in _messages(prompt)]
     else:
         parts = (_as_text(prompt_name, prompt), _take_text(fields, CONTEXTS))
         content = "\n\n".join(part for part in parts if part.strip())
         earlier = [*_history(_take(fields, ["history"])[1]), {"role": "user", "content": content}]
+    if are_messages([response]):
+        response = [response]
     if isinstance(response, list):
         return [*earlier, *_messages(response)]
     return [*earlier, {"role": "assistant", "content": _as_text(response_name, response)}]
@@ -212,7 +401,7 @@ def _messages(conversation: object) -> list[dict[str, Any]]:
             f"The messages are {conversation!r:.60}. Write them as a list of objects with `role` "
             "and `content`."
         )
-    messages = []
+    messages: list[dict[str, Any]] = []
     for message in map(_fields, conversation):
         role = _take(message, ["role", "from"])[1]
         role = role.strip().lower() if isinstance(role, str) else role
@@ -220,8 +409,23 @@ def _messages(conversation: object) -> list[dict[str, Any]]:
             message["content"] = message.pop("value", None)
         if message.get("weight") not in (None, 0, 1):
             raise JobError(f"A message has the weight {message['weight']!r:.20}. Use 0 or 1.")
+        if role in CALL_ROLES:
+            if not (calls := _from_json(message["content"], f"A message with the role `{role}`")):
+                raise JobError(f"A message with the role `{role}` is empty. Add the tool call.")
+            listed = calls if isinstance(calls, list) else [calls]
+            message.update(content="", tool_calls=[*map(_as_call, listed)])
+            role = "assistant"
         messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
     return messages
+
+
+def _as_call(call: object) -> object:
+    if not isinstance(call, dict) or "function" in call:
+        return call
+    function = {name: value for name, value in call.items() if name != "id"}
+    if "arguments" not in function and "parameters" in function:  # as Llama writes a call
+        function["arguments"] = function.pop("parameters")
+    return _as_tool(function) | ({"id": call["id"]} if "id" in call else {})
 
 
 def _from_json(value: object, name: str) -> Any:

@@ -14,13 +14,14 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from coterie.config.data_names import listed
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config
 from coterie.errors import JobError
 from coterie.llm.attention import check_causal, enable_packing
-from coterie.llm.chat_examples import ChatExamples, load_examples
+from coterie.llm.chat_examples import ChatExamples, load_job_examples
 from coterie.llm.loss import summed_losses
 from coterie.llm.model import (
     initialize_adapter,
@@ -57,7 +58,7 @@ class LanguageModel:
 
     def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
         self.name, self.spec, self.root = name, spec, root
-        data = load_data(spec.train, self._read)
+        data = load_data(", ".join(listed(spec.train)), self._read)
         self.train, self._validation = data.datasets
         self._summary, self._notes = data.summary, data.notes
         # Agents compare this hash of the tokenized examples.
@@ -71,14 +72,9 @@ class LanguageModel:
         )
 
     def _read(self) -> LoadedData:
-        spec, root, validation = self.spec, self.root, self.spec.validation
+        spec, root = self.spec, self.root
         tokenizer = load_base_tokenizer(spec, root)
-        self.examples = examples = load_examples(
-            Path(root, spec.train),
-            tokenizer,
-            max_length(spec, root),
-            Path(root, validation) if isinstance(validation, str) else validation,
-        )
+        self.examples = examples = load_job_examples(spec, root, tokenizer, max_length(spec, root))
         summary = _summarize(examples) | {"is_chat": bool(tokenizer.chat_template)}
         return LoadedData([examples.train, examples.validation], summary, examples.notes)
 

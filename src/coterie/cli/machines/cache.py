@@ -1,4 +1,4 @@
-"""The `cache` command, which lists and deletes the models that this machine has received."""
+"""The `cache` command, which lists and deletes received models and tokenized data."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ app = typer.Typer(cls=Group, invoke_without_command=True)
 
 @app.callback()
 def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
-    """List or clear the models that this machine has received."""
+    """List or clear received models and tokenized data."""
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output:
@@ -43,11 +43,11 @@ def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
 def clear(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[MODEL]...", help="The models to delete. Defaults to all."),
+        typer.Argument(metavar="[NAME]...", help="The entries to delete. Defaults to all."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Delete cached models. Backups of runs and your own downloads from the Hub are kept."""
+    """Delete cached files. Backups of runs and your own downloads from the Hub are kept."""
     with command_output(as_json) as write_output:
         models = {model.name: model for model in cached_models()}
         if unknown := set(names or ()) - models.keys():

@@ -13,6 +13,7 @@ from coterie.cli.models.model_options import ModelOptions, Source, warn_if_newer
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
+from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
@@ -109,6 +110,7 @@ def _predict(
     from coterie.data.sources import files_of
     from coterie.serving.inputs.input_forms import read_files
     from coterie.serving.loading.source import Source as ModelSource
+    from coterie.serving.outputs.chat_predictions import predict_chats
     from coterie.serving.outputs.predictions import (
         predict_files,
         predict_test_samples,
@@ -118,14 +120,18 @@ def _predict(
     outputs = [out] if out is not None else []
     samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [])]
     samples += [file.path for path in files for file in files_of(path)]
-    check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
+    found = ModelSource.find(source, runs)
+    check_outputs(outputs, [*samples, found.path])
     with recording_reads() as read:
         model = options.open_model(source, runs)
         if is_table:  # A table has no fixed columns for the embeddings of tokens.
             model = getattr(model, "pooled", None) or model
         if options.probabilities and not getattr(model, "logits", None):
             raise JobError(f"{model.name} does not predict classes. Remove --probabilities.")
-        if id_column:
+        fields = getattr(found.spec, "chat_options", DEFAULT_OPTIONS)
+        if responses := predict_chats(model, files, fields, id_column):
+            answers = responses
+        elif id_column:
             answers = predict_with_ids(model, files, id_column)
         elif files:
             answers = predict_files(model, *read_files(files, model), files[0])

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import textwrap
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import typer
 
 from coterie.cli.inspection.dashboard import showing_run
+from coterie.cli.models.model_options import warn_if_newer_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -31,6 +34,7 @@ from coterie.cli.training.train import (
     choose_run,
     run_job,
 )
+from coterie.config.chat_options import DATA_VERSION, ColumnRole
 from coterie.errors import JobError
 from coterie.launch.early_imports import fork_server
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -93,6 +97,26 @@ class FinetuneOptions(LearnOptions):
             "Defaults to 0.05, but at most 200 records.",
         ),
     ] = None
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PART=NAME,...",
+            help="Your own names for the parts of a record, which are prompt, response, context, "
+            "system, messages, tools and text.",
+        ),
+    ] = None
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="CONDITION",
+            help="Train only on responses that meet a condition, such as `'rating>=4'`. It can be "
+            "repeated.",
+        ),
+    ] = None
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(metavar="FIELD,...", help="The fields that have no meaning for training."),
+    ] = None
     stages: Annotated[
         int | None,
         typer.Option(
@@ -121,10 +145,10 @@ class FinetuneOptions(LearnOptions):
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
 
-    def task(self, model: str, data: Path) -> dict[str, Any]:
+    def task(self, model: str, data: str | list[str]) -> dict[str, Any]:
         """Return the job's `task` section.
 
-        >>> FinetuneOptions(full=True, validation="0.1").task("gpt2", Path("a.csv"))
+        >>> FinetuneOptions(full=True, validation="0.1").task("gpt2", "a.csv")
         {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
         """
         if self.full and self.lora is not None:
@@ -134,13 +158,16 @@ class FinetuneOptions(LearnOptions):
         rank = None if self.full else self.lora or DEFAULT_RANK
         optional = {
             "validation": _fraction_or_file(self.validation),
+            "columns": _columns(self.columns or []) or None,
+            "keep": self.keep or None,
+            "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
             "max_length": self.max_length,
             "stages": self.stages,
             "bits": self.bits,
             "trust_remote_code": self.trust_remote_code or None,
         }
         given = {key: value for key, value in optional.items() if value is not None}
-        return {"model": model, "train": data.as_posix(), "lora": rank, **given}
+        return {"model": model, "train": data, "lora": rank, **given}
 
     @property
     def forks_agents(self) -> bool:
@@ -163,6 +190,24 @@ class FinetuneOptions(LearnOptions):
         return [*super().overrides(), *own, *(self.changed_keys or ())]
 
 
+def _columns(texts: list[str]) -> dict[str, str]:
+    """Parse the values of --columns.
+
+    >>> _columns(["prompt=Ticket, in full,response=Reply"])
+    {'prompt': 'Ticket, in full', 'response': 'Reply'}
+    """
+    columns: dict[str, str] = {}
+    for pair in (pair for text in texts for pair in re.split(r",(?=\s*\w+\s*=)", text)):
+        role, _, name = map(str.strip, pair.partition("="))
+        if role not in get_args(ColumnRole) or role in columns or not name:
+            raise JobError(
+                f"--columns cannot use {pair!r}. Name each part once, as in prompt=NAME,"
+                f"response=NAME. The parts are {', '.join(get_args(ColumnRole))}."
+            )
+        columns[role] = name
+    return columns
+
+
 def _fraction_or_file(text: str | None) -> float | str | None:
     try:
         fraction = float(text or "")
@@ -177,10 +222,18 @@ def _fraction_or_file(text: str | None) -> float | str | None:
 def finetune(
     model: Annotated[
         str,
-        typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model folder."),
+        typer.Argument(
+            metavar="MODEL",
+            help="A name on the Hugging Face Hub, a model folder, or an earlier run.",
+        ),
     ],
     data: Annotated[
-        Path, typer.Argument(metavar="DATA", help="A JSONL, JSON, CSV, Parquet or text file.")
+        list[str],
+        typer.Argument(
+            metavar="DATA...",
+            help="JSONL, JSON, CSV, Excel, Parquet or text files, which may be compressed, or "
+            "hf://datasets/OWNER/NAME.",
+        ),
     ],
     options: FinetuneOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
@@ -198,7 +251,7 @@ def finetune(
     """
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
-        path, prepared = write_job(model, data, options, write_output)
+        path, prepared = write_job(model, data, options, runs, write_output)
         if options.dry_run:  # Otherwise, the run shows the warnings.
             warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
             write_output({"job": str(path), "warnings": prepared.notes}, warnings)
@@ -209,24 +262,54 @@ def finetune(
 
 
 def write_job(
-    model: str, data: Path, options: FinetuneOptions, write_output: WriteOutput
+    model: str,
+    data: Sequence[str | Path],
+    options: FinetuneOptions,
+    runs: Path,
+    write_output: WriteOutput,
 ) -> tuple[Path, FinetuningJob]:
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
-    from coterie.launch.finetune import finetuning_job
+    from coterie.data.sources import DataSource
+    from coterie.launch.earlier_run import find_earlier_run, merged_model
+    from coterie.launch.finetune import finetuning_job, names_in_job
 
-    task, overrides = options.task(model, data), options.overrides()
+    source = DataSource.of(data)
+    task, overrides = options.task(model, names_in_job(source)), options.overrides()
     if options.dry_run and (options.resume or options.resume_from or options.dashboard):
         raise JobError("--dry-run starts no run to resume or to show. Remove one of the options.")
     if options.dry_run and options.invite:
         raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
     for package in ("transformers", *([] if options.full else ["peft"])):
         require_package(package, "coterie finetune")
-    prepared = finetuning_job(job_name(data), task, overrides)
+    if earlier := find_earlier_run(model, runs):
+        warn_if_newer_run(model, runs)
+        task["model"] = folder = merged_model(earlier).as_posix()
+        write_output(None, [f"The base model is the run {earlier.path}, saved in {folder}."])
+    if isinstance(task.get("validation"), str):
+        task["validation"] = names_in_job(DataSource.of(task["validation"]))
+    elif "validation" not in task and (held_out := source.held_out_split()):
+        task["validation"] = names_in_job(held_out)
+    name = job_name(Path(f"{source.stem}.yaml"))
+    prepared = finetuning_job(name, task, overrides, partial(_data_version, options, runs))
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {path}"
     write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
     return path, prepared
+
+
+def _data_version(options: FinetuneOptions, runs: Path, job: Job) -> int:
+    """Return the current version, or that of a resumed run, which must keep its examples."""
+    from coterie.config.job import load_job
+    from coterie.runs.folder.job_runs import JobRuns
+
+    own = JobRuns(job, Path(f"{job.name}.yaml"), runs, is_generated=True)
+    with suppress(JobError):  # The start of the run reports that there is nothing to resume.
+        path = own.to_resume() if options.resume else options.resume_from
+        for folder in (path, *path.resolve().parents[:2]) if path else ():
+            if (folder / "job.yaml").is_file():
+                return getattr(load_job(folder / "job.yaml").task, "data_version", DATA_VERSION)
+    return DATA_VERSION
 
 
 @dataclass(frozen=True)

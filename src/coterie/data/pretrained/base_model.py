@@ -89,6 +89,11 @@ def pinned(
                 f"This run was trained on the revision {before.revision} of its base model. Remove "
                 "`task.revision`, or start a new run."
             )
+        if spec.data_version != before.data_version:
+            raise JobError(
+                "`task.data_version` cannot change when a run resumes, because it decides which "
+                f"records are held out. Set it to {before.data_version}, or start a new run."
+            )
         if spec.lora and before.lora and spec.lora.effective_alpha != before.lora.effective_alpha:
             raise JobError(
                 "The rank and alpha of `task.lora` cannot change when a run resumes. Restore them, "

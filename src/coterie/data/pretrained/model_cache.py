@@ -2,6 +2,7 @@
 
 models/HASH/     the files of a model, named by the hash of their contents
 weights/HASH/    the tensors of a split model
+tokens/HASH/     tokenized fine-tuning data
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from filelock import BaseFileLock
 
 MODELS, LAYERS = "models", "weights"
+TOKENS = "tokens"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
@@ -99,13 +101,23 @@ class CachedModel:
 def cached_models() -> list[CachedModel]:
     """List the cache, the most recently used model first."""
     folders: dict[str, list[Path]] = {}
-    for kind in (MODELS, LAYERS):
+    for kind in (MODELS, LAYERS, TOKENS):
         for folder in filter(Path.is_dir, (cache_folder() / kind).glob("*")):
             file = folder / NAME_FILE
             name = file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""
             folders.setdefault(name or folder.name, []).append(folder)
     models = [_measure(name, tuple(each)) for name, each in folders.items()]
     return sorted(models, key=lambda model: -model.last_used_s)
+
+
+def trim_cache(kind: str, max_bytes: int) -> None:
+    """Delete the least recently used folders of one kind, until the others fit into a size."""
+    folders = filter(Path.is_dir, (cache_folder() / kind).glob("*"))
+    entries = [_measure(folder.name, (folder,)) for folder in folders]
+    for entry in sorted(entries, key=lambda each: -each.last_used_s):
+        if (max_bytes := max_bytes - entry.num_bytes) < 0:
+            with suppress(CoterieError):
+                entry.remove()
 
 
 def _measure(name: str, folders: tuple[Path, ...]) -> CachedModel:

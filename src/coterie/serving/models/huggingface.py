@@ -154,14 +154,18 @@ class TextGenerator:
             # A long prompt would shorten the continuations of the others.
             alone = [self.predict({INPUT: each}) for each in np.split(inputs[INPUT], len(texts))]
             return {"output": np.concatenate([each["output"] for each in alone])}
+        return {"output": np.array(self.continue_tokens(encoded), dtype=object)}
+
+    def continue_tokens(self, encoded: Any) -> list[str]:
+        """Generate a text for each row of a padded batch."""
+        num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
         with torch.inference_mode():
             tokens = self.module.generate(
                 **encoded, do_sample=False, max_new_tokens=num_new, **self.special_tokens()
             )
         if not self.module.config.is_encoder_decoder:
             tokens = tokens[:, encoded["input_ids"].shape[1] :]
-        found = self.tokenizer.batch_decode(tokens, skip_special_tokens=True)
-        return {"output": np.array(found, dtype=object)}
+        return list(self.tokenizer.batch_decode(tokens, skip_special_tokens=True))
 
     def encode(self, texts: list[str]) -> Any:
         """Tokenize prompts with left padding, and move them to the model's device."""

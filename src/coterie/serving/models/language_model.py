@@ -133,11 +133,20 @@ class LanguageModel(TextGenerator):
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""
         if INPUT not in inputs or self.needs_generate or self.start_engine():
             return None
-        sampling, max_tokens = self.sampling(temperature=0.0), self.default_max_tokens
-        requests = [self.text_request(as_text(raw)) for raw in inputs[INPUT]]
-        for request in requests:
+        return [self.greedy(self.text_request(as_text(raw))) for raw in inputs[INPUT]]
+
+    def greedy(self, request: Request) -> Request:
+        """Check a request, and give it the settings of `predict`."""
+        if not self.start_engine():
             self.engine.limits.check(request)
-        return [replace(each, sampling=sampling, max_tokens=max_tokens) for each in requests]
+        sampling = self.sampling(temperature=0.0)
+        return replace(request, sampling=sampling, max_tokens=self.default_max_tokens)
+
+    def respond(self, requests: Sequence[Request]) -> list[str]:
+        """Return the responses to greedy requests, even if the engine cannot generate them."""
+        if not (self.needs_generate or self.start_engine()):
+            return self.generate(requests)
+        return [self.continue_tokens(self._padded([each.prompt]))[0] for each in requests]
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Generate a response to each text, or compute the logits of token ids."""
@@ -166,7 +175,9 @@ class LanguageModel(TextGenerator):
 
     def encode(self, texts: list[str]) -> Any:
         """Pad the prompts for `generate`, without changing the tokenizer that threads share."""
-        prompts = [self.text_request(text).prompt for text in texts]
+        return self._padded([self.text_request(text).prompt for text in texts])
+
+    def _padded(self, prompts: Sequence[Sequence[int]]) -> dict[str, torch.Tensor]:
         length, padding = max(map(len, prompts)), self.special_tokens()["pad_token_id"]
         rows = {
             TOKENS: [[padding] * (length - len(each)) + [*each] for each in prompts],

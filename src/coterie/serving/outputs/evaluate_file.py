@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from coterie.config.chat_options import ChatOptions
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
@@ -109,7 +110,8 @@ def _evaluate_conversations(
     tokenizer, spec = find_tokenizer(trained, name), trained.source.spec
     limits = [max_tokens(trained.module, tokenizer)]
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
-    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)))
+    options = getattr(spec, "chat_options", ChatOptions(data_version=1))
+    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options)
     warn(path, notes)
     loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
     if not math.isfinite(loss):

@@ -1,0 +1,68 @@
+"""How the records of fine-tuning data are to be read."""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+ColumnRole = Literal["messages", "prompt", "context", "response", "system", "tools", "text"]
+DATA_VERSION: Final = 2
+
+_CONDITION = re.compile(r"\s*([^<>=!]*[^<>=!\s])\s*(>=|<=|!=|==?|>|<)\s*([^<>=\s].*?)\s*")
+_ORDERS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+
+
+@dataclass(frozen=True)
+class ChatOptions:
+    """The keys of `LanguageModelSpec` that describe the records."""
+
+    columns: Mapping[ColumnRole, str] = field(default_factory=dict)
+    keep: Sequence[str] = ()
+    ignore: Sequence[str] = ()
+    data_version: int = DATA_VERSION
+
+
+DEFAULT_OPTIONS = ChatOptions()
+
+
+@dataclass(frozen=True)
+class Condition:
+    """A comparison of a field with a value.
+
+    >>> [Condition.parse("rating>=4").holds(value) for value in (5, "4.0", 3, "n/a")]
+    [True, True, False, False]
+    """
+
+    path: str
+    comparison: str
+    value: float | str
+
+    @classmethod
+    def parse(cls, text: str) -> Condition:
+        """Read a condition, or raise ValueError."""
+        found = _CONDITION.fullmatch(text)
+        if not found or (found[2] in _ORDERS and isinstance(_comparable(found[3]), str)):
+            raise ValueError(
+                f"{text!r} is not a condition. Write it in quotes, as in 'rating>=4' or "
+                "'label=good'."
+            )
+        return cls(found[1], found[2], _comparable(found[3]))
+
+    def holds(self, value: object) -> bool:
+        """Return whether a field's value meets the condition."""
+        found = _comparable(value)
+        if order := _ORDERS.get(self.comparison):
+            return not isinstance(found, str) and bool(order(found, self.value))
+        return (found == self.value) != (self.comparison == "!=")
+
+
+def _comparable(value: object) -> float | str:
+    """Make a value from JSON equal to its spelling in a table."""
+    text = str(value).strip().lower()
+    try:
+        return float({"true": "1", "false": "0"}.get(text, text))
+    except ValueError:
+        return text

@@ -1,0 +1,185 @@
+"""Tokenizes conversations and texts in batches, and labels the tokens that are trained on."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.errors import JobError
+from coterie.llm.chat_rendering import Span, num_shared, render_chat
+from coterie.llm.chat_template import PLAIN_TEMPLATE, end_of_turn
+from coterie.llm.chats import Chat, note_fields, note_places
+from coterie.llm.long_text import tokenize_long_text
+from coterie.llm.template_fields import TemplateFields
+
+BATCH_CHARS = 250_000
+_OPTIONS = {"verbose": False, "return_attention_mask": False, "return_token_type_ids": False}
+
+
+class Tokens(NamedTuple):
+    """The tokens of one example, and whether each of them is trained on."""
+
+    ids: NDArray[np.int32]
+    is_label: NDArray[np.bool_]
+
+
+# The examples of a conversation, or a piece of a text. They stay on one side of the split.
+Record = tuple[Chat, list[Tokens]]
+
+
+class TokenizedFile:
+    """The records of one file, in order."""
+
+    def __init__(
+        self, chats: Sequence[Chat], tokenizer: Any, max_length: int, advance: Callable[[int], None]
+    ) -> None:
+        self._chats, self._advance = chats, advance
+        self._tokenizer, self._max_length = tokenizer, max_length
+        has_conversations = any(chat.messages for chat in chats)
+        if has_conversations and not tokenizer.chat_template:
+            tokenizer.chat_template = PLAIN_TEMPLATE
+        self._end_token = end_of_turn(tokenizer) if has_conversations else None
+        self._fields = TemplateFields(tokenizer, self._end_token)
+        self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
+        self._skipped: list[str] = []
+        self.truncated: list[str] = []
+        self.records: list[Record] = []
+        self._add_all()
+        if not self.records:
+            raise JobError(
+                f"No response starts within the first {max_length} tokens of its conversation. "
+                "Raise --max-length, or `max_length` in the job."
+            )
+
+    def notes(self) -> list[str]:
+        """Return the warnings about what is not trained on as it is written."""
+        total, length = sum(len(examples) for _, examples in self.records), self._max_length
+        cut = f"Truncated {len(self.truncated):,} of {total:,} examples to {length} tokens"
+        special = self._tokenizer.all_special_tokens
+        with_special = [
+            chat.place
+            for chat in self._chats
+            if any(token in message["content"] for message in chat.messages for token in special)
+        ]
+        return [
+            *note_places(cut, self.truncated),
+            *note_places(
+                f"Skipped because no response starts within {length} tokens", self._skipped
+            ),
+            *note_places(
+                "A message contains one of the model's special tokens, which is not read as plain "
+                "text",
+                with_special,
+            ),
+            *note_fields("The model's chat template leaves out these fields", self._fields.unused),
+        ]
+
+    def _add_all(self) -> None:
+        """Render each batch while the tokenizer, which releases the GIL, encodes the one before."""
+        with ThreadPoolExecutor(1, "tokenizer") as pool:
+            previous = pool.submit(lambda: None)
+            for batch in self._batches():
+                previous.result()
+                if batch[0][0].messages:
+                    previous = pool.submit(self._add_batch, batch)
+                else:  # In another thread, a long text could not be interrupted.
+                    self._add_batch(batch)
+            previous.result()
+
+    def _batches(self) -> Iterator[list[tuple[Chat, str, list[Span]]]]:
+        """Yield batches of either conversations or texts. A long text is alone in its batch."""
+        batch: list[tuple[Chat, str, list[Span]]] = []
+        num_chars = 0
+        for chat in self._chats:
+            self._advance(0 if self._is_long(chat) else size_of(chat))
+            for text, spans in self._render(chat):
+                num_chars += len(text)
+                if batch and (num_chars > BATCH_CHARS or bool(spans) != bool(batch[0][2])):
+                    yield batch
+                    batch, num_chars = [], len(text)
+                batch.append((chat, text, spans))
+        yield batch
+
+    def _is_long(self, chat: Chat) -> bool:
+        return len(chat.text) > BATCH_CHARS and self._has_offsets
+
+    def _render(self, chat: Chat) -> list[tuple[str, list[Span]]]:
+        if not chat.messages:
+            return [(chat.text, [])]
+        with naming_place(chat.place):
+            rendered = [*render_chat(self._tokenizer, chat, self._end_token)]
+        self._fields.check(chat, rendered)
+        return rendered
+
+    def _add_batch(self, batch: list[tuple[Chat, str, list[Span]]]) -> None:
+        first = batch[0][0]
+        if self._is_long(first):
+            with naming_place(first.place):
+                ids = tokenize_long_text(self._tokenizer, first.text, self._advance)
+            self._add_text(first, ids)
+            return
+        texts = [text for _, text, _ in batch]
+        encoded = self._tokenizer(texts, add_special_tokens=not first.messages, **_OPTIONS)
+        for row, (chat, text, spans) in enumerate(batch):
+            ids = np.array(encoded["input_ids"][row], np.int32)
+            if not spans:
+                self._add_text(chat, ids)
+                continue
+            is_label = np.zeros(len(ids), np.bool_)
+            for span in spans:
+                start, stop = (self._num_tokens_before(encoded, row, text, end) for end in span)
+                is_label[start:stop] = True
+            self._add_conversation(chat, ids, is_label)
+
+    def _num_tokens_before(self, encoded: Any, row: int, text: str, end: int) -> int:
+        ids = encoded["input_ids"][row]
+        if not self._has_offsets:
+            prefix = self._tokenizer(text[:end], add_special_tokens=False, **_OPTIONS)
+            return num_shared(prefix["input_ids"], ids)
+        # Converting all offsets to Python objects would take longer than the search.
+        offsets_of = encoded.encodings[row].token_to_chars
+        return bisect_right(range(len(ids)), end, key=lambda token: offsets_of(token)[1])
+
+    def _add_conversation(
+        self, chat: Chat, ids: NDArray[np.int32], is_label: NDArray[np.bool_]
+    ) -> None:
+        trained = is_label[1 : self._max_length].nonzero()[0]
+        if len(trained) == 0:
+            self._skipped.append(chat.place)
+            return
+        if len(ids) > self._max_length:
+            self.truncated.append(chat.place)
+        if not self.records or self.records[-1][0] is not chat:
+            self.records.append((chat, []))
+        end = trained[-1] + 2  # Tokens after the last label would only cost time.
+        self.records[-1][1].append(Tokens(ids[:end].copy(), is_label[:end].copy()))
+
+    def _add_text(self, chat: Chat, ids: NDArray[np.int32]) -> None:
+        """Split a text into pieces that overlap by one token, so that each token is predicted."""
+        if (eos := self._tokenizer.eos_token_id) is not None and ids[-1:].tolist() != [eos]:
+            ids = np.append(ids, np.int32(eos))
+        if len(ids) < 2:
+            raise JobError(f"{chat.place.capitalize()}: The text has only one token. Remove it.")
+        for start in range(0, len(ids) - 1, self._max_length - 1):
+            piece = ids[start : start + self._max_length]
+            self.records.append((chat, [Tokens(piece, np.ones(len(piece), np.bool_))]))
+
+
+def size_of(chat: Chat) -> int:
+    """Return the characters of a record, in which progress is counted."""
+    return len(chat.text) + sum(len(message["content"]) for message in chat.messages)
+
+
+@contextmanager
+def naming_place(place: str) -> Iterator[None]:
+    """Name a record's place in every error about it."""
+    try:
+        yield
+    except JobError as error:
+        raise JobError(f"{place.capitalize()}: {error}") from None

@@ -1,0 +1,30 @@
+"""Chooses the records of fine-tuning data that are held out."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Hashable, Sequence
+
+VALIDATION_FRACTION = 0.05
+MAX_VALIDATION_RECORDS = 200  # More would slow down each evaluation for little gain in precision.
+
+
+def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[int]:
+    """Return the positions of the held-out records. Records with equal keys stay together.
+
+    The order comes from a hash, which unlike a random generator is the same in every version.
+
+    >>> sorted(held_out_records("abab", 0.5))
+    [0, 2]
+    """
+    count, groups = len(keys), dict[Hashable, list[int]]()
+    default = min(VALIDATION_FRACTION * count, MAX_VALIDATION_RECORDS)
+    size = max(1, min(round(default if fraction is None else fraction * count), count - 1))
+    for position, key in enumerate(keys):
+        groups.setdefault(key, []).append(position)
+    ordered = sorted(groups.values(), key=lambda group: hashlib.sha256(b"%d" % group[0]).digest())
+    chosen: set[int] = set()
+    for group in ordered:
+        if len(chosen) + len(group) <= size:
+            chosen.update(group)
+    return chosen or set(min(ordered, key=len))

@@ -1,0 +1,106 @@
+"""Responds to the prompts in files that have one of the forms of fine-tuning data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from coterie.config.chat_options import ChatOptions
+from coterie.data.data_file import DataFile
+from coterie.data.sample_files import warn
+from coterie.data.sources import DataSource, reading
+from coterie.errors import JobError
+from coterie.llm.chat_forms import CONVERSATIONS, PROMPTS, are_messages, field_name
+from coterie.llm.chat_records import Records, read_records
+from coterie.llm.chat_tokens import naming_place
+from coterie.llm.chats import Chat, header_forms, note_fields, parse_prompts
+from coterie.llm.generation.request import Request
+from coterie.serving.models.language_model import LanguageModel
+from coterie.serving.models.torch_model import OUTPUT
+from coterie.serving.outputs.class_predictions import Prediction
+
+BATCH_SIZE = 256
+
+
+def predict_chats(
+    model: object, paths: Sequence[Path], options: ChatOptions, id_column: str
+) -> list[Prediction] | None:
+    """Return a response to each record, or None if the files hold plain texts or token ids."""
+    if not isinstance(model, LanguageModel) or model.columns or not paths:
+        return None
+    files = [file for path in paths for file in DataSource.of(path).files()]
+    contents = [_read(file, options) for file in files]
+    if not any(isinstance(c, tuple) and _has_prompts(c[0], options) for c in contents):
+        return None
+    rows: list[tuple[Prediction, Chat, Request]] = []
+    for file, content in zip(files, contents, strict=True):
+        if isinstance(content, JobError):
+            raise content
+        (records, notes), unused = content, dict[str, Any]()
+        origin = {"file": file.name} if len(files) > 1 else {}
+        for place, record in records:
+            with reading(file), naming_place(place):
+                row = _id_of(record, id_column) | origin
+                for chat, fields in parse_prompts(place, record, options):
+                    rows.append((row, chat, _request(model, chat)))
+                    unused |= fields
+        unused.pop(field_name(id_column), None)
+        warn(file, notes + note_fields("These fields are not part of the prompts", unused))
+    predictions = []
+    for start in range(0, len(rows), BATCH_SIZE):
+        batch = rows[start : start + BATCH_SIZE]
+        texts = model.respond([request for _, _, request in batch])
+        for (row, chat, _), text in zip(batch, texts, strict=True):
+            has_space = model.starts_with_space and (
+                len(chat.messages) > 1 or model.applies_template
+            )
+            predictions.append({**row, OUTPUT: text.removeprefix(" ") if has_space else text})
+    return predictions
+
+
+def _read(file: DataFile, options: ChatOptions) -> tuple[Records, list[str]] | JobError:
+    forms = [*header_forms(options), *((name,) for name in _prompt_names(options))]
+    try:
+        with reading(file):
+            return read_records(file, forms)
+    except JobError as error:  # The file may have another form that `predict` accepts.
+        return error
+
+
+def _prompt_names(options: ChatOptions) -> list[str]:
+    own = [field_name(name) for role, name in options.columns.items() if role != "response"]
+    return [*own, *CONVERSATIONS, *PROMPTS]
+
+
+def _has_prompts(records: Records, options: ChatOptions) -> bool:
+    """Check for a chat. A `text` or an `input` that is not part of one is a plain text."""
+    prompts = set(_prompt_names(options)) - {"input"}
+    forms = [form for form in header_forms(options) if form != ("text",)]
+    for _, record in records:
+        if isinstance(record, list) and are_messages(record):
+            return True
+        names = {*map(field_name, record)} if isinstance(record, dict) else set()
+        if any(map(names.issuperset, forms)) or (names & prompts and "text" not in names):
+            return True
+    return False
+
+
+def _id_of(record: object, column: str) -> Prediction:
+    if not column:
+        return {}
+    if column in (OUTPUT, "file"):
+        raise JobError(f"The predictions have their own column {column}. Rename the ID column.")
+    for name, value in record.items() if isinstance(record, dict) else ():
+        if field_name(name) == field_name(column):
+            return {column: "" if value is None else str(value)}
+    raise JobError(f"The record has no field `{column}`. Add it, or correct --id.")
+
+
+def _request(model: LanguageModel, chat: Chat) -> Request:
+    """Build a greedy request. A model that continues texts also continues a single prompt."""
+    if len(chat.messages) == 1 and not (chat.tools or model.applies_template):
+        return model.greedy(model.text_request(chat.messages[0]["content"]))
+    if chat.messages:
+        return model.greedy(model.chat_request(chat.messages, chat.tools))
+    return model.greedy(model.text_request(chat.text))
