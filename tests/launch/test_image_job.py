@@ -223,7 +223,7 @@ def test_a_joining_machine_is_told_which_folder_it_reads():
 
 
 def test_the_model_option_is_refused_for_a_job_file():
-    assert "applies only to a folder" in run("train", "a.yaml", "--model", "x", exit_code=2).stderr
+    assert "applies only to a table" in run("train", "a.yaml", "--model", "x", exit_code=2).stderr
 
 
 def test_copies_stay_on_one_side_of_the_split():
