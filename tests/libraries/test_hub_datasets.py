@@ -92,12 +92,24 @@ def count_rows(name):
 def test_a_job_keeps_its_commit_and_then_needs_no_connection(hub):
     done = CliRunner().invoke(app, ["init", f"{NAME}#en", "--label", "y"])
     assert done.exit_code == 0, done.output
-    train = yaml.safe_load(Path("sales.yaml").read_text())["task"]["train"]
-    assert train == f"{NAME}@{OLD}#en/train"
+    task = yaml.safe_load(Path("sales.yaml").read_text())["task"]
+    assert task["train"] == f"{NAME}@{OLD}#en/train"
+    assert task["test"] == f"{NAME}@{OLD}#en/validation"
     hub.main, hub.requests = NEW, []
     hub_dataset._listing.cache_clear()
-    assert (count_rows(train), hub.requests) == (50, [])
+    assert (count_rows(task["train"]), hub.requests) == (50, [])
     assert count_rows(f"{NAME}#en") == 25
+
+
+def test_a_model_is_trained_and_used_on_splits():
+    def coterie(command):
+        done = CliRunner().invoke(app, command.split())
+        assert done.exit_code == 0, done.output
+        return done
+
+    coterie(f"train {NAME}#en --label y --set until.steps=1")
+    assert len(coterie(f"predict sales {NAME}#en/validation").stdout.splitlines()) == 11
+    assert "was trained on this data" in coterie(f"evaluate sales {NAME}#en").stderr
 
 
 def test_the_validation_split_is_used_unless_a_split_is_named():

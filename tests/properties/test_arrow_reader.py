@@ -49,6 +49,7 @@ def random_file(rng):
     header = rng.sample(["text", "a", " B", '"c"', ""], rng.randrange(4))
     header.insert(rng.randint(0, len(header)), "y")
     cells, noise = USUAL + QUOTED * rng.randrange(2), rng.choice([0, 0, 0.01, 0.05])
+    cells = ["1", "1", "2", "", "Total", "mean"] if rng.random() < 0.2 else cells
     rows = [header]
     for _ in range(rng.randrange(40)):
         row = [rng.choice(IRREGULAR if rng.random() < noise else cells) for _ in header]

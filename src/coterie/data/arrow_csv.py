@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.data import csv_table
-from coterie.data.column import ArrowColumn, ColumnRows
+from coterie.data.column import ArrowColumn, ColumnRows, as_arrow
 from coterie.data.csv_table import CsvTable, CsvText, Record, note_lines
 from coterie.data.progress import progress
 from coterie.errors import JobError
@@ -92,24 +92,30 @@ class _Body:
         for array in arrays if len(spans_S) < self._num_lines else ():
             spans_S += compute.count_substring(array, "\n").to_numpy()
         names = tuple(cell.strip() for cell in self._header.cells)
-        empty = _find_empty_rows(arrays, names, classes)
-        if spans_S.sum() != self._num_lines or empty is None or len(empty) == len(spans_S):
+        empty, is_labelled_S = _scan_first_values(arrays, classes)
+        if spans_S.sum() != self._num_lines or len(empty) == len(spans_S):
             return None
         lines_S = self._first_line + spans_S.cumsum() - spans_S
         skipped = [n for n in lines_S[empty].tolist() if self._line(n).strip("\r\n")]
-        if len(empty):
-            kept = np.delete(np.arange(len(lines_S)), empty)
-            arrays, lines_S, spans_S = [a.take(kept) for a in arrays], lines_S[kept], spans_S[kept]
-        rows = ColumnRows([*map(ArrowColumn, arrays)], len(lines_S))
-        repeats = np.flatnonzero(compute.equal(arrays[0], self._header.cells[0]).to_numpy())
-        repeated = [lines_S[row] for row in repeats if rows[row] == self._header.cells]
+        lines_S, spans_S, is_labelled_S = (
+            np.delete(each, empty) for each in (lines_S, spans_S, is_labelled_S)
+        )
+        rows = _without_rows(
+            ColumnRows([*map(ArrowColumn, arrays)], len(arrays[0])), empty.tolist()
+        )
+        del arrays  # Removing rows copies the columns.
         joined = [
             record
             for row in np.flatnonzero(spans_S > 1)
             for record in self._joined(int(lines_S[row]), int(spans_S[row]), rows[row])
         ]
+        labelled, texts = np.flatnonzero(is_labelled_S).tolist(), csv_table.text_places(names)
+        totals, verdicts = csv_table.find_totals(rows, lines_S.data, labelled, texts, classes)
+        rows, lines_S = _without_rows(rows, [*totals]), np.delete(lines_S, [*totals])
+        is_like_S = compute.equal(as_arrow(rows.columns[0]), self._header.cells[0]).to_numpy()
+        repeated = [lines_S[n] for n in np.flatnonzero(is_like_S) if rows[n] == self._header.cells]
         notes = note_lines(csv_table.SKIPPED_AS_EMPTY, skipped) + csv_table.note_joined(joined)
-        notes += note_lines(csv_table.REPEATED_HEADER, repeated)
+        notes += verdicts + note_lines(csv_table.REPEATED_HEADER, repeated)
         return CsvTable(names, rows, lines_S.data, tuple(notes), self._separator)
 
     def _parse(self) -> list[Any]:
@@ -172,22 +178,29 @@ class _Body:
         return np.concatenate([[0], ends_L, [len(self._bytes)]])
 
 
-def _find_empty_rows(
-    arrays: Sequence[Any], names: Sequence[str], classes: Collection[str]
-) -> NDArray[Any] | None:
-    """Return the rows without values, or None if the first value of a row may mark a total."""
+def _without_rows(rows: ColumnRows, removed: Sequence[int]) -> ColumnRows:
+    if not removed:
+        return rows
+    kept = np.delete(np.arange(len(rows)), removed)
+    if min(removed) == len(kept):  # Rows at the end are cut off without a copy.
+        return ColumnRows([ArrowColumn(as_arrow(c)[: len(kept)]) for c in rows.columns], len(kept))
+    return ColumnRows([column.take(kept) for column in rows.columns], len(kept))
+
+
+def _scan_first_values(
+    arrays: Sequence[Any], classes: Collection[str]
+) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """Return the rows without values, and whether the first value of each row names a total."""
     from pyarrow import compute
 
-    rows, text_places = np.arange(len(arrays[0])), csv_table.text_places(names)
-    class_names = {name.strip().casefold() for name in classes}
-    for place, array in enumerate(arrays):
+    rows, is_labelled_S = np.arange(len(arrays[0])), np.zeros(len(arrays[0]), bool)
+    known = {name.strip().casefold() for name in classes}
+    for array in arrays:
         if not len(rows):
             break
         # A cell that ends in a digit is neither blank nor the label of a total.
         rows = rows[~compute.match_substring_regex(array.take(rows), "[0-9]$").to_numpy()]
         cells = ArrowColumn(array).take(rows)
-        labels = () if place in text_places else cells.distinct[0]
-        if any(csv_table.names_total(label.strip(), class_names) for label in labels):
-            return None
+        is_labelled_S[rows] = cells.map(lambda c: csv_table.names_total(c.strip(), known), bool)
         rows = rows[cells.map(lambda cell: not cell.strip(), bool)]
-    return rows
+    return rows, is_labelled_S

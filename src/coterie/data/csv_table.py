@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from coterie.data.cell_numbers import is_missing as is_missing
 from coterie.data.cell_numbers import is_number as is_number
 from coterie.data.cell_numbers import readings as readings
-from coterie.data.column import Column, ColumnRows
+from coterie.data.column import Column, ColumnRows, Numbers
 from coterie.data.progress import progress
 from coterie.data.size_limits import check_record
 from coterie.errors import JobError
@@ -44,9 +44,6 @@ READ_AS_SAMPLE = " is read as a sample, as it is not a total."
 REPEATED_HEADER = "The header is repeated, and is read as a sample"
 READING_ROWS = "Reading the rows"
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
-
-NumberedRow = tuple[int, tuple[str, ...]]  # a line number and the row's cells
-Readings = Callable[[str], Sequence[float | None]]  # a cell's value with each decimal mark
 
 _LABEL = re.compile(
     r"(.*\s)?((sub-?)?total[es]?|totaal|sum|suma|somme|\w*summe|\w*gesamt|\w*ergebnis"
@@ -437,8 +434,9 @@ def _table_of(
     body = [record for record in records if record.line >= start_line]
     width = len(names) or _usual(len(record.cells) for record in body if not record.is_empty)
     kept = [record for record in body if not record.is_empty or (width == 1 and _is_null(record))]
-    numbered = [(record.line, record.cells) for record in kept]
-    samples, totals = without_totals(numbered, readings, text_places(names, texts), classes)
+    all_cells, places = [record.cells for record in kept], text_places(names, texts)
+    skipped, totals = find_totals(all_cells, _lines(kept), range(len(kept)), places, classes)
+    samples = [(record.line, record.cells) for n, record in enumerate(kept) if n not in skipped]
     if not samples:
         raise JobError("The table has no rows below its header. Add the samples.")
     notes += [*_empty_rows(body, width), *note_joined(source.joined_rows(kept)), *totals]
@@ -608,35 +606,38 @@ def _normalize(name: str) -> str:
     return unicodedata.normalize("NFC", " ".join(visible.split()).casefold())
 
 
-def without_totals(
-    rows: Sequence[NumberedRow],
-    read: Readings,
-    text_columns: Collection[int] = (),
-    classes: Collection[str] = (),
-) -> tuple[list[NumberedRow], tuple[str, ...]]:
-    """Remove the rows that are labelled as totals and add up.
+def find_totals(
+    rows: Sequence[Cells],
+    lines: Sequence[int],
+    candidates: Iterable[int],
+    text_columns: Collection[int],
+    classes: Collection[str],
+) -> tuple[set[int], list[str]]:
+    """Find the candidate rows that are labelled as totals and add up.
 
     Returns:
-        The remaining rows, and a warning for each row with such a label.
+        Their indices, and a warning for each row with such a label.
     """
-    samples: list[NumberedRow] = []
-    notes, group_start, num_doubts = [], 0, 0
+    totals, notes, group_start = set[int](), list[str](), 0
     class_names = {name.strip().casefold() for name in classes}
-    for number, row in rows:
-        place, label = next(
-            ((n, cell.strip()) for n, cell in enumerate(row) if cell.strip()), (0, "")
-        )
-        may_be_label = place not in text_columns and samples and num_doubts < MAX_DOUBTS
-        if may_be_label and names_total(label, class_names):
-            is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(samples[0][1]) > 1
-            if is_bare or any(_adds_up(row, samples[at:], read) for at in (group_start, 0)):
-                notes.append(f"Line {number} ({label!r}){SKIPPED_AS_TOTAL}")
-                group_start = len(samples)
-                continue
-            notes.append(f"Line {number} ({label!r}){READ_AS_SAMPLE}")
-            num_doubts += 1
-        samples.append((number, row))
-    return samples, tuple(notes)
+    for index in filter(None, candidates):  # The first row has nothing to add up.
+        row = rows[index]
+        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.strip()), (0, ""))
+        if place in text_columns or not names_total(label, class_names):
+            continue
+        is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(rows[0]) > 1
+        if (
+            is_bare
+            or _adds_up(row, rows, np.arange(group_start, index))
+            or (totals and _adds_up(row, rows, np.delete(np.arange(index), [*totals])))
+        ):
+            totals.add(index)
+            group_start = index + 1
+        verdict = SKIPPED_AS_TOTAL if index in totals else READ_AS_SAMPLE
+        notes.append(f"Line {lines[index]} ({label!r}){verdict}")
+        if len(notes) - len(totals) == MAX_DOUBTS:
+            break
+    return totals, notes
 
 
 def names_total(label: str, class_names: Collection[str]) -> bool:
@@ -645,19 +646,22 @@ def names_total(label: str, class_names: Collection[str]) -> bool:
     return is_word and label.casefold() not in class_names
 
 
-def _adds_up(row: Sequence[str], above: Sequence[NumberedRow], read: Readings) -> bool:
+def _adds_up(row: Cells, rows: Sequence[Cells], above: NDArray[np.int64]) -> bool:
     """Check whether most nonzero numbers of a row are sums, means or counts of their columns."""
-    matches = [
-        _is_total(read(cell), [read(each[place]) for _, each in above if place < len(each)])
-        for place, cell in enumerate(row)
-        if any(read(cell))
-    ]
+
+    def numbers(place: int) -> Sequence[Numbers]:
+        if isinstance(rows, ColumnRows):
+            return [each[above] for each in rows.columns[place].readings]
+        return Column([rows[n][place] for n in above.tolist() if place < len(rows[n])]).readings
+
+    stated = enumerate(map(readings, row))
+    matches = [_is_total(total, numbers(place)) for place, total in stated if any(total)]
     return 2 * sum(matches) > len(matches)
 
 
-def _is_total(stated: Sequence[float | None], column: Sequence[Sequence[float | None]]) -> bool:
-    for way, total in enumerate(stated):
-        values = [value for each in column if (value := each[way]) is not None]
+def _is_total(stated: Sequence[float | None], column: Sequence[Numbers]) -> bool:
+    for total, numbers in zip(stated, column, strict=True):
+        values = numbers[~np.isnan(numbers)].tolist()
         if total is not None and values:
             rounding = 0.5001 * 10.0 ** -len(f"{total:f}".rstrip("0").partition(".")[2])
             wanted = (sum(values), sum(values) / len(values), len(values))

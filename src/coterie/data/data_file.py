@@ -59,11 +59,9 @@ class DataFile:
             raise JobError(
                 "This type of file is not supported. Save the data as CSV, Parquet or .xlsx."
             )
-        content, size_bytes, line_bytes = io.BytesIO(), self.path.stat().st_size, 0
-        for chunk in self._chunks(size_bytes):
+        content, line_bytes = io.BytesIO(), 0
+        for chunk in self._chunks():
             content.write(chunk)
-            if self.is_compressed:
-                check_expansion(content.tell(), size_bytes)
             if self.suffix not in WITHOUT_LINES:
                 end = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
                 line_bytes = len(chunk) - end - 1 + (line_bytes if end < 0 else 0)
@@ -72,15 +70,19 @@ class DataFile:
             return sheet_as_csv(content.getvalue(), "" if self.is_compressed else self.part)
         return content.getvalue()
 
-    def _chunks(self, size_bytes: int) -> Iterator[bytes]:
+    def _chunks(self) -> Iterator[bytes]:
+        size_bytes = self.path.stat().st_size
         with self.path.open("rb") as raw, progress(f"Reading {self}", size_bytes) as advance:
-            position = 0
+            position = expanded_bytes = 0
             with _decompressing(), self._decompressed(raw) as stream:
                 while chunk := stream.read(CHUNK_BYTES):
-                    yield chunk
                     if raw.seekable():
                         advance(raw.tell() - position)
                         position = raw.tell()
+                    if self.is_compressed:
+                        expanded_bytes += len(chunk)
+                        check_expansion(expanded_bytes, position)
+                    yield chunk
 
     def _decompressed(self, raw: Any) -> Any:
         match self.path.suffix.lower():

@@ -10,14 +10,14 @@ import importlib.util
 import json
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
 
 from coterie.data.column import ArrowColumn, Column, ColumnRows, as_arrow
-from coterie.data.csv_table import READ_AS_SAMPLE, SKIPPED_AS_TOTAL, CsvTable
+from coterie.data.csv_table import READ_AS_SAMPLE, SKIPPED_AS_TOTAL, CsvTable, names_total
 from coterie.data.joined_tables import FileLines
 from coterie.data.sources import Data, files_of
 
@@ -43,8 +43,6 @@ def keep_table(data: Data, table: CsvTable, label: str) -> None:
     """Save a table whose header was found by its `label`, with the numbers parsed so far."""
     if len(table.rows) * len(table.names) < MIN_CELLS or not importlib.util.find_spec("pyarrow"):
         return
-    if any(note.endswith((SKIPPED_AS_TOTAL, READ_AS_SAMPLE)) for note in table.notes):
-        return  # Which rows are totals depends on the job's categories.
     lines = table.line_numbers
     files = lines.files if isinstance(lines, FileLines) else [("", lines)]
     keys = ("names", "notes", "separator", "row_word", "decimal")
@@ -60,7 +58,7 @@ def keep_table(data: Data, table: CsvTable, label: str) -> None:
             (folder / INDEX_FILE).write_text(text, encoding="utf-8")
 
 
-def kept_table(data: Data, names: Sequence[str]) -> CsvTable | None:
+def kept_table(data: Data, names: Sequence[str], known: Collection[str]) -> CsvTable | None:
     """Return the named columns if they were kept, and the files have not changed since."""
     try:
         if not (folder := _folder(data)):
@@ -74,6 +72,9 @@ def kept_table(data: Data, names: Sequence[str]) -> CsvTable | None:
     except (OSError, ValueError):
         return None
     lines, notes = by_file.get("") or FileLines(by_file), tuple(index.pop("notes"))
+    has_totals = any(note.endswith((SKIPPED_AS_TOTAL, READ_AS_SAMPLE)) for note in notes)
+    if has_totals and any(names_total(value.strip(), ()) for value in known):
+        return None  # The job's categories may change which rows are totals.
     return CsvTable(tuple(names), ColumnRows(columns, len(lines)), lines, notes, **index)
 
 

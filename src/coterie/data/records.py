@@ -57,7 +57,7 @@ def read_records(
             return _read_json(file, lambda _: names)
         return _parse_table(file, file.read_bytes(), names, known, select)
 
-    return kept_table(data, names) or _read_each(data, read)
+    return kept_table(data, names, known) or _read_each(data, read)
 
 
 def read_all_columns(data: Data, needed: Sequence[str], choose: Choose) -> CsvTable:

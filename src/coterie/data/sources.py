@@ -84,7 +84,7 @@ class DataSource:
         for name in self.names:
             with suppress(JobError):
                 if is_on_hub(name):
-                    found.add(re.sub("@[^#]*", "", name) + "#train" * ("#" not in name))
+                    found.add(re.sub("@[^#]*|[#/]train$", "", name))
                 else:
                     found |= {(file.path.resolve(), file.part) for file in self._expand(name)}
         return found
