@@ -112,11 +112,15 @@ def test_each_of_many_categories_has_its_own_codes():
 
 def test_the_hashes_of_stored_runs_do_not_change():
     assert codes(["Late, late"], type="text", max_tokens=4).tolist() == [[8085, 33646, -1, -1]]
-    assert codes(["Oslo", ""], type="category").tolist() == [[-2, 23763, 49230], [-1, -1, -1]]
+    assert codes(["Oslo", ""], type="category").tolist() == [
+        [-2, 23763, 49230, 55023, 20030],
+        [-1, -1, -1, -1, -1],
+    ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "keys"), [("number", {"bins": [0, 2, 9], "fill": 3}), ("category", {"categories": [1, 2]})]
+    ("kind", "keys"),
+    [("number", {"bins": [0, 2, 9], "fill": 3}), ("category", {"categories": [1, 2]})],
 )
 def test_codes_expand_to_the_features_of_a_job_without_types(kind, keys):
     cells, expand = [-1, 0, 1, 2, 4.5, 99, ""], TableFeatures([ColumnSpec(name="x", **keys)])

@@ -36,7 +36,9 @@ def test_the_encoder_is_fine_tuned_and_used_from_any_folder(bert, tmp_path, monk
     assert "up to 16 tokens, read by bert" in screen
     monkeypatch.chdir("runs")
     model = open_model(str(tmp_path / "runs/orders"))
-    before, after = (e.get_input_embeddings().weight for e in (bert, model.module.network[0].encoder))
+    before, after = (
+        e.get_input_embeddings().weight for e in (bert, model.module.network[0].encoder)
+    )
     assert 0 < torch.dist(before, after, torch.inf) < 1e-3
     inputs = read_files([tmp_path / "orders.csv"], model)[0]
     inputs["message"][0] = "broken"

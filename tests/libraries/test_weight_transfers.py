@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from coterie.shards.size import model_size
 from safetensors.torch import load_file, save_file
 
 from coterie.agents.files.models import ModelReceiver
@@ -24,7 +25,6 @@ from coterie.serving.stages.generation_weights import GenerationWeights, base_so
 from coterie.serving.stages.outline import MappedWeights, Outline
 from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage
-from coterie.shards.size import model_size
 from coterie.stages.generation.stage import GenerationStage
 from coterie.stages.pool import AgentPool, RemoteAgent
 from coterie.stages.training.language_model import SplitLanguageModel

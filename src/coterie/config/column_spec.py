@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import (
+    BeforeValidator,
+    Field,
+    SerializerFunctionWrapHandler,
+    model_serializer,
+    model_validator,
+)
 
 from coterie.config.fields import Flag, JobSection
 from coterie.errors import JobError
@@ -25,13 +31,14 @@ DateOrder = Literal["ymd", "dmy", "mdy"]
 DatePart = Literal["month", "day", "weekday", "hour", "minute"]
 DecimalMark = Literal[".", ","]
 
-DEFAULT_BUCKETS, DEFAULT_TOKENS = 1 << 16, 128
+DEFAULT_BUCKETS, DEFAULT_WIDTH, DEFAULT_TOKENS = 1 << 16, 16, 128
+UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),
-    "category": ("categories", "other", "buckets"),
+    "category": ("categories", "other", "buckets", "width"),
     "date": ("order", "parts", "years"),
     "time": ("parts",),
-    "text": ("buckets", "max_tokens"),
+    "text": ("buckets", "width", "max_tokens"),
 }
 DEFAULT_PARTS: dict[str, tuple[DatePart, ...]] = {
     "date": ("month", "weekday", "hour"),
@@ -67,6 +74,8 @@ class ColumnSpec(JobSection):
     buckets: Annotated[int, Field(strict=True, ge=2, le=1 << 20)] | None = None
     """The number of embeddings into which words, or categories that are not listed, are hashed.
     The default is 65,536 for a text, and for a category without `categories`."""
+    width: Annotated[int, Field(strict=True, ge=1, le=256)] | None = None
+    """The size of each embedding. The default is 16."""
     max_tokens: Annotated[int, Field(strict=True, ge=4, le=8192)] | None = None
     """The number of distinct words, or of a pretrained model's tokens, after which a text is
     truncated. The default is 128."""
@@ -94,6 +103,12 @@ class ColumnSpec(JobSection):
     def date_parts(self) -> Sequence[DatePart]:
         """The parts of a date or time that the model reads."""
         return DEFAULT_PARTS.get(self.kind, ()) if self.parts is None else self.parts
+
+    @model_serializer(mode="wrap")
+    def _without_unset(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Keep the job of a wide table small, and that of a stored run unchanged."""
+        kept = () if self.type else UNTYPED_KEYS
+        return {key: each for key, each in dump(self).items() if each is not None or key in kept}
 
     @model_validator(mode="after")
     def _check_type(self) -> ColumnSpec:

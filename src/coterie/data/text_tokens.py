@@ -18,7 +18,7 @@ from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.loading import load_tokenizer
 
 Tokenize = Callable[[Sequence[str], int], list[list[int]]]  # of texts and a limit on their length
-HASHES_PER_CATEGORY = 2  # Two categories rarely collide in both.
+HASHES_PER_CATEGORY = 4  # Two categories almost never collide in all of them.
 # Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces between words.
 _UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
 _MARKS = "\u0300-\u036f\u0591-\u05c7\u064b-\u065f\u0900-\u0963\u0981-\u0dff"  # `\w` omits these.

@@ -20,7 +20,7 @@ from coterie.data.table_fitting import FittedTable, fit_table
 from coterie.data.table_split import Split
 from coterie.errors import JobError
 from coterie.launch.held_out import HeldOutOptions, with_validation
-from coterie.launch.table_schema import describe_schema, with_encoder
+from coterie.launch.table_schema import describe_schema, with_embeddings, with_encoder
 from coterie.runs.log.event_text import join_some
 
 MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
@@ -66,6 +66,8 @@ def table_job(
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
     if schema.model:
         values = with_encoder(values, table, schema.model, root)
+    else:
+        values = with_embeddings(values)
     return values, [
         *_describe(fitted),
         *describe_schema(values["task"], fitted.reasons),

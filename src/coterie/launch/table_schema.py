@@ -1,9 +1,10 @@
-"""Describes the schema of a table's job, and adapts the job to a pretrained text encoder."""
+"""Describes the schema of a table's job, and adapts the job to its texts."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,8 @@ from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some, printable
 
 ENCODER_BATCH, ENCODER_STEPS, MAX_ENCODER_TOKENS = 16, 300, 512
+MANY_CLASSES, WIDE_EMBEDDING = 8, 64
+LINEAR_RATE = 0.004
 
 
 def describe_schema(task: Mapping[str, Any], reasons: Mapping[str, str]) -> list[str]:
@@ -56,6 +59,23 @@ def _details(column: ColumnSpec, pretrained: str | None) -> str:
     return f"{parts}; written {ORDER_NAMES[column.order]}" if column.order else parts
 
 
+def with_embeddings(job: dict[str, Any]) -> dict[str, Any]:
+    """Return the keys of a job whose network and optimizer suit its embeddings, if it has any."""
+    job = deepcopy(job)
+    task, optimizer = job["task"], job["optimizer"]["with"]
+    inputs = [column for column in task["columns"] if column["type"] != "ignored"]
+    texts = [column for column in inputs if column["type"] == "text"]
+    if any("buckets" in column for column in inputs):
+        optimizer["fused"] = True  # Updating the embeddings takes most of a step.
+    if texts and len(task.get("classes", ())) > MANY_CLASSES:
+        task["model"]["with"]["depth"] = 1
+        for column in texts:
+            column["width"] = WIDE_EMBEDDING
+    if texts == inputs:  # On words alone, hidden layers overfit.
+        task["model"]["with"], optimizer["lr"] = {"depth": 0}, LINEAR_RATE
+    return job
+
+
 def with_encoder(job: dict[str, Any], table: CsvTable, name: str, root: Path) -> dict[str, Any]:
     """Return the keys of a job that fine-tunes a pretrained encoder on the table's texts."""
     import torch
@@ -78,6 +98,8 @@ def with_encoder(job: dict[str, Any], table: CsvTable, name: str, root: Path) ->
         lengths = [*map(len, tokenize(sample_cells(table.cells(column["name"])), limit))]
         column["max_tokens"] = min(limit, 32 * math.ceil(np.quantile(lengths, 0.99) / 32))
         del column["buckets"]
+    if all(column["type"] in ("text", "ignored") for column in columns):
+        task["model"] = {**task["model"], "with": {"depth": 0}}
     task["pretrained"] = relative_path(Path(name), root) if Path(name).is_dir() else name
     epochs = min(10, max(3, math.ceil(ENCODER_STEPS * ENCODER_BATCH / len(table.rows))))
     return job | {

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.config.column_spec import ColumnSpec
+from coterie.config.column_spec import DEFAULT_WIDTH, ColumnSpec
 from coterie.data.column_cells import MISSING
 from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
@@ -24,16 +24,15 @@ from coterie.data.pretrained.whole_model import load_model
 from coterie.data.table_codes import Code, codes_of, num_tokens
 from coterie.errors import JobError
 
-EMBEDDING_WIDTH = 16
-TOKEN_DROPOUT = 0.5
+TOKEN_DROPOUT = 0.4
 
 
 class HashedBag(nn.Module):
     """Sums the embeddings of hashed tokens, and divides by the square root of their number."""
 
-    def __init__(self, num_buckets: int) -> None:
+    def __init__(self, num_buckets: int, width: int) -> None:
         super().__init__()
-        self.embedding = nn.Embedding(num_buckets, EMBEDDING_WIDTH)
+        self.embedding = nn.Embedding(num_buckets, width)
         self.dropout = nn.Dropout(TOKEN_DROPOUT)
         nn.init.zeros_(self.embedding.weight)  # A bucket that is never trained adds no noise.
 
@@ -41,7 +40,7 @@ class HashedBag(nn.Module):
         vectors_BTE: Tensor = self.embedding(tokens_BT.clamp(min=0))
         mask_BT = (tokens_BT >= 0).to(vectors_BTE.dtype)
         weights_BT: Tensor = self.dropout(mask_BT) / mask_BT.sum(1, True).clamp(min=1).sqrt()
-        return (vectors_BTE * weights_BT[..., None]).sum(1)
+        return (weights_BT[:, None] @ vectors_BTE)[:, 0]
 
 
 class TableFeatures(nn.Module):
@@ -66,8 +65,9 @@ class TableFeatures(nn.Module):
                 _check_length(column, encoder)
                 self.num_features += encoder.config.hidden_size
             else:
-                self.bags[str(len(self.spans))] = HashedBag(column.num_buckets)
-                self.num_features += EMBEDDING_WIDTH
+                width = column.width or DEFAULT_WIDTH
+                self.bags[str(len(self.spans))] = HashedBag(column.num_buckets, width)
+                self.num_features += width
             self.spans.append((start, start := start + num_tokens(column)))
 
     def forward(self, codes_BW: Tensor) -> Tensor:
