@@ -86,6 +86,12 @@ def test_preference_pairs_are_refused_unless_one_half_is_named(read, prompt):
     assert read(record, columns={"response": "chosen"}, ignore=["rejected"]) == (["a"], "")
 
 
+@pytest.mark.parametrize("value", ["good", "1,234"])
+def test_a_rating_that_is_no_number_is_refused(read, value):
+    with pytest.raises(JobError, match=r"Line 2: .* compares it with a number"):
+        read(pair("a", stars="4,5"), pair("b", stars=value), keep=["stars>4"])
+
+
 def test_own_columns_replace_the_standard_ones(read):
     responses, notes = read(pair("draft", Reply="a"), columns={"response": "reply"})
     assert (responses, notes) == (["a"], "These fields are not used for training: completion.")

@@ -143,6 +143,7 @@ def test_all_bad_records_of_a_json_list_are_listed(tmp_path):
         ("a.csv", "q,a\nHi,Hello\n", "needs a header"),
         ("a.csv", "question,answer,answer\nq,a,b\n", "occurs more than once"),
         ("a.csv", "question,answer\nGröße?,42\n".encode("cp1252"), "line 2 is not in UTF-8"),
+        ("a.csv", "prompt,chosen,rejected\nq,a,b\n", "preference pair"),
         ("a.json", "[]", "No record has a response"),
         ("a.csv", "\n", "The file is empty"),
         ("a.docx", "PK", "Use a .jsonl"),

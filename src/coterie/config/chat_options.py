@@ -8,10 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from coterie.errors import JobError
+
 ColumnRole = Literal["messages", "prompt", "context", "response", "system", "tools", "text"]
 DATA_VERSION: Final = 2
 
 _CONDITION = re.compile(r"\s*([^<>=!]*[^<>=!\s])\s*(>=|<=|!=|==?|>|<)\s*([^<>=\s].*?)\s*")
+_DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")  # 1,234 can be read in two ways.
 _ORDERS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 
 
@@ -32,8 +35,8 @@ DEFAULT_OPTIONS = ChatOptions()
 class Condition:
     """A comparison of a field with a value.
 
-    >>> [Condition.parse("rating>=4").holds(value) for value in (5, "4.0", 3, "n/a")]
-    [True, True, False, False]
+    >>> [Condition.parse("rating>=4").holds(value) for value in (5, "4.0", "4,5", 3)]
+    [True, True, True, False]
     """
 
     path: str
@@ -55,13 +58,20 @@ class Condition:
         """Return whether a field's value meets the condition."""
         found = _comparable(value)
         if order := _ORDERS.get(self.comparison):
-            return not isinstance(found, str) and bool(order(found, self.value))
+            if isinstance(found, str):
+                raise JobError(
+                    f"The field `{self.path}` is {value!r:.40}, but --keep compares it with a "
+                    "number. Correct the value, or leave it empty to skip the response."
+                )
+            return bool(order(found, self.value))
         return (found == self.value) != (self.comparison == "!=")
 
 
 def _comparable(value: object) -> float | str:
     """Make a value from JSON equal to its spelling in a table."""
     text = str(value).strip().lower()
+    if _DECIMAL_COMMA.fullmatch(text):
+        text = text.replace(",", ".")
     try:
         return float({"true": "1", "false": "0"}.get(text, text))
     except ValueError:

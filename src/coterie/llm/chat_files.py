@@ -27,7 +27,9 @@ def file_names(data: object) -> list[str]:
         return [os.fspath(data)]
     if not isinstance(data, list | tuple) or not all(isinstance(e, str | Path) for e in data):
         return []
-    has_file = any(isinstance(e, Path) or is_on_hub(e) or os.path.isfile(e) for e in data)
+    has_file = any(
+        isinstance(e, Path) or is_on_hub(e) or ("." in e and os.path.isfile(e)) for e in data
+    )
     return [*map(str, data)] if has_file else []
 
 

@@ -17,6 +17,7 @@ from coterie.errors import JobError
 from coterie.llm.chat_forms import (
     CONTEXTS,
     CONVERSATIONS,
+    FORMS,
     KNOWN_FORMS,
     NAME_COLUMNS,
     PROMPTS,
@@ -115,9 +116,10 @@ def _find_header(text: str, forms: Forms, num_rows: int) -> list[str]:
 def _table_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
     if not (wanted := _find_header(text, forms, MAX_TITLE_ROWS)):
         first_line = text.strip().partition("\n")[0]
+        needed = KNOWN_FORMS if forms[0] == FORMS[0] else ", ".join(forms[0])
         raise JobError(
             f"The table starts with {first_line!r:.80}, but needs a header with the columns "
-            f"{KNOWN_FORMS}. {NAME_COLUMNS}"
+            f"{needed}. {NAME_COLUMNS}"
         )
     table = parse_csv(text, wanted, texts=[*wanted, *PROMPTS, *CONTEXTS, *SYSTEM_PROMPTS])
     names = [name or f"column {number}" for number, name in enumerate(table.names, start=1)]

@@ -86,7 +86,7 @@ def read_chats(
         parser.check()
         if not parser.chats:
             raise JobError(
-                "Every response is marked as bad or excluded by --keep. Check the marks."
+                "Every response is empty, marked as bad or excluded by --keep. Check the records."
                 if parser.excluded
                 else "No record has a response or a text to train on. Add the responses."
             )
@@ -96,7 +96,8 @@ def read_chats(
 def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
     """Return the sets of columns by which the header of a table is found."""
     own = tuple(map(field_name, options.columns.values()))
-    return [own, *FORMS] if own else [*FORMS]
+    known = [*FORMS, ("chosen", "rejected")]  # Pairs are read so that their refusal can say why.
+    return [own, *known] if own else known
 
 
 def parse_prompts(

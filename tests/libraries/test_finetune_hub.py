@@ -1,0 +1,15 @@
+"""`finetune` reads a dataset from a local stand-in for the Hub."""
+
+from coterie.config.job import load_job
+from tests.libraries.test_finetune import base_model as base_model
+from tests.libraries.test_finetune import finetune
+from tests.libraries.test_hub_datasets import NAME, OLD
+from tests.libraries.test_hub_datasets import hub as hub
+
+
+def test_the_job_pins_the_dataset_and_uses_its_validation_split():
+    options = ["--columns=prompt=x,response=y", "--steps=1", "--agents=1"]
+    summary, screen = finetune(*options, arguments=f"base {NAME}#en")
+    assert summary["steps"] == 1
+    assert "10 of 10 validation records are also trained on" in screen
+    assert load_job("sales.yaml").task.validation == f"{NAME}@{OLD}#en/validation"
