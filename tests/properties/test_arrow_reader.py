@@ -81,13 +81,16 @@ def test_arrow_gives_the_same_rows_lines_and_warnings(seed, monkeypatch):
 @pytest.mark.parametrize("repeats", [1, 3])
 def test_arrow_reads_the_same_numbers_bit_for_bit(repeats):
     rng = random.Random(repeats)
-    pieces = [*"0011259..,,-+eE '\t−٣x", "000", "123", "TRUE", "inf", "nan", "9" * 20]
+    pieces = [*"0011259..,,-+eE '\t−٣x€", "000", "123", "TRUE", "inf", "nan", "9" * 20]
     cells = ["".join(rng.choices(pieces, k=rng.randrange(6))) for _ in range(5000)]
     cells += [repr(rng.gauss(0, 1) * 10 ** rng.randint(-120, 120)) for _ in range(500)]
     cells += [f"{rng.gauss(0, 500):.{rng.choice([3, 25])}f}" for _ in range(1000)]
+    grouped = [f"{rng.gauss(0, 10 ** rng.randrange(9)):,.{n % 5}f}" for n in range(500)]
+    cells += [*grouped, *(cell.translate(str.maketrans(".,", ",.")) for cell in grouped)]
     plain = Column(cells * repeats)
     fast = ArrowColumn(as_arrow(plain))
     assert np.array(fast.readings).tobytes() == np.array(plain.readings).tobytes()
+    assert fast.is_number.tolist() == [*map(csv_table.is_number, plain)]
     assert fast.distinct[0] == plain.distinct[0]
     assert fast.replaced(str.upper).tolist() == plain.replaced(str.upper).tolist()
 

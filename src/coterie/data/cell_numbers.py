@@ -11,6 +11,12 @@ _GROUPED = {
     mark: re.compile(rf"[-+]?[1-9](\d?\d?(\{mark}\d{{3}})+|\d?(\{mark}\d\d)+\{mark}\d{{3}})")
     for mark in ".,"
 }
+# The usual forms of a number for each decimal mark, in a syntax that Python and Arrow share.
+USUAL_NUMBERS = {
+    mark: rf"-?([0-9]{{1,30}}|[1-9][0-9]{{0,2}}(\{group}[0-9]{{3}}){{1,9}})(\{mark}[0-9]{{1,30}})?"
+    for mark, group in ((".", ","), (",", "."))
+}
+_USUAL = re.compile("|".join(USUAL_NUMBERS.values()))
 _SPACED = re.compile(r"[-+]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")  # 1 234 567
 _SPELLINGS = str.maketrans("−\uff0d\uff0e\u00a0\u202f\u2009", "--.   ")
 _TRUTH = {"true": 1.0, "false": 0.0}
@@ -34,7 +40,7 @@ def readings(cell: str) -> tuple[float | None, float | None]:
 
 def is_number(cell: str) -> bool:
     """Check whether a cell is a number with either decimal mark."""
-    return readings(cell) != (None, None)
+    return bool(_USUAL.fullmatch(cell)) or readings(cell) != (None, None)
 
 
 def is_missing(cell: str) -> bool:

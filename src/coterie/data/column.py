@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from coterie.data.cell_numbers import readings
+from coterie.data.cell_numbers import USUAL_NUMBERS, readings
 
 Numbers = NDArray[np.float64]
 # Arrow and Python round these numbers alike, and none of them overflows.
@@ -20,6 +20,7 @@ _PLAIN = r"^-?[0-9]{1,30}(\.[0-9]{1,30}([eE][-+]?[0-9]{1,2})?)?$"
 _MAY_BE_GROUPED = r"^-?[1-9][0-9]{0,2}\.[0-9]{3}$"
 # This matches all that `readings` accepts, and rules out most dates and texts.
 _MAY_BE_NUMBER = r"[^ -~]|^ *((?i:true|false)|[-+]?[0-9.,' ]+([eE][-+]?[0-9]+)?) *$"
+_WITHOUT_WORDS = r"^[^\p{Sc}\p{Lo}inoINO%]*$"  # It rules out amounts, and most texts beyond ASCII.
 NUM_PROBED_ROWS = 20_000
 
 
@@ -138,6 +139,11 @@ def _read_numbers(array: Any) -> tuple[Numbers, Numbers]:
     grouped = matching(np.flatnonzero(has_three_places_S), _MAY_BE_GROUPED)
     comma_S[grouped] = np.round(1000 * point_S[grouped])
     others = matching(np.flatnonzero(np.isnan(point_S)), _MAY_BE_NUMBER)
+    for values_S, mark, group in ((point_S, ".", ","), (comma_S, ",", ".")):
+        usual = matching(others, f"^{USUAL_NUMBERS[mark]}$")
+        bare = compute.replace_substring(cells(usual), group, "")
+        values_S[usual] = compute.replace_substring(bare, mark, ".").cast("float64").to_numpy()
+    others = matching(others[np.isnan(point_S[others]) & np.isnan(comma_S[others])], _WITHOUT_WORDS)
     point_S[others], comma_S[others] = Column(cells(others).to_pylist()).readings
     return point_S, comma_S
 

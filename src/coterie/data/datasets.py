@@ -84,9 +84,8 @@ def read_adjusted_table(
         return tensors
 
     def parse(text: str) -> list[Tensor]:
-        table = adjust(
-            parse_csv(text, wanted, classes=classes, is_sheet=file.suffix == EXCEL).select(wanted)
-        )
+        whole = parse_csv(text, wanted, classes=classes, is_sheet=file.suffix == EXCEL)
+        table = adjust(whole.select(wanted))
         warn(path, table.notes)
         numbers = table.select(numeric)
         numbers_SC = numbers.numbers()
@@ -94,9 +93,7 @@ def read_adjusted_table(
         return as_tensors(numbers_SC, table)
 
     with reading(path):
-        file, *others = files_of(path)
-        if others:
-            raise JobError("This task reads its table from one file. Name a single file.")
+        file = _only_file(path)
         if file.suffix == PARQUET:
             numbers_SC, texts = _read_parquet(file, numeric, wanted[len(numeric) :], adjust)
             tensors = as_tensors(numbers_SC, texts)
@@ -106,6 +103,13 @@ def read_adjusted_table(
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
     mark_raw(tensors[0])
     return dataset
+
+
+def _only_file(path: Path) -> DataFile:
+    file, *others = files_of(path)
+    if others:
+        raise JobError("This task reads its table from one file. Name a single file.")
+    return file
 
 
 def _convert(

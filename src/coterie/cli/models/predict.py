@@ -96,6 +96,14 @@ def predict(
             write_output(None, [*as_csv(answers)])
 
 
+def _input_paths(names: list[Path]) -> list[Path]:
+    from coterie.data.images import list_images
+    from coterie.data.sources import files_of
+
+    images = [image for name in names if name.is_dir() for image in list_images(name)[0]]
+    return [*images, *(file.path for name in names for file in files_of(name))]
+
+
 def _predict(
     source: str,
     files: list[Path],
@@ -106,10 +114,7 @@ def _predict(
     id_column: str,
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
-    from coterie.data.images import list_images
-    from coterie.data.sources import files_of
     from coterie.serving.inputs.input_forms import read_files
-    from coterie.serving.loading.source import Source as ModelSource
     from coterie.serving.outputs.chat_predictions import predict_chats
     from coterie.serving.outputs.predictions import (
         predict_files,
@@ -118,9 +123,6 @@ def _predict(
     )
 
     outputs = [out] if out is not None else []
-    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [])]
-    samples += [file.path for path in files for file in files_of(path)]
-    found = ModelSource.find(source, runs)
     check_outputs(outputs, [*samples, found.path])
     with recording_reads() as read:
         model = options.open_model(source, runs)
