@@ -97,9 +97,8 @@ class _Body:
             return None
         lines_S = self._first_line + spans_S.cumsum() - spans_S
         skipped = [n for n in lines_S[empty].tolist() if self._line(n).strip("\r\n")]
-        lines_S, spans_S, is_labelled_S = (
-            np.delete(each, empty) for each in (lines_S, spans_S, is_labelled_S)
-        )
+        lines_S, spans_S = np.delete(lines_S, empty), np.delete(spans_S, empty)
+        is_labelled_S = np.delete(is_labelled_S, empty)
         rows = _without_rows(
             ColumnRows([*map(ArrowColumn, arrays)], len(arrays[0])), empty.tolist()
         )
@@ -126,7 +125,7 @@ class _Body:
         # Arrow's threads may release the buffer while Python exits, so Python must not own it.
         buffer = pyarrow.allocate_buffer(len(self._bytes))
         memoryview(buffer).cast("B")[:] = self._bytes
-        if self._bytes[:3] == codecs.BOM_UTF8 or not self._has_regular_quotes(buffer):
+        if bytes(self._bytes[:3]) == codecs.BOM_UTF8 or not self._has_regular_quotes(buffer):
             return []
         names, batches = [str(place) for place in range(len(self._header.cells))], []
         options = (

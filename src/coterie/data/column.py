@@ -125,7 +125,9 @@ def _read_numbers(array: Any) -> tuple[Numbers, Numbers]:
     from pyarrow import compute
 
     def matching(rows: NDArray[Any], pattern: str) -> NDArray[Any]:
-        return rows[np.asarray(compute.match_substring_regex(cells(rows), pattern), bool)]
+        return np.compress(
+            np.asarray(compute.match_substring_regex(cells(rows), pattern), bool), rows
+        )
 
     def cells(rows: NDArray[Any]) -> Any:
         return array if len(rows) == len(array) else array.take(rows)

@@ -115,6 +115,7 @@ def _predict(
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
     from coterie.serving.inputs.input_forms import read_files
+    from coterie.serving.loading.source import Source as ModelSource
     from coterie.serving.outputs.chat_predictions import predict_chats
     from coterie.serving.outputs.predictions import (
         predict_files,
@@ -123,7 +124,8 @@ def _predict(
     )
 
     outputs = [out] if out is not None else []
-    check_outputs(outputs, [*samples, found.path])
+    found = ModelSource.find(source, runs)
+    check_outputs(outputs, [*_input_paths(files), found.path])
     with recording_reads() as read:
         model = options.open_model(source, runs)
         if is_table:  # A table has no fixed columns for the embeddings of tokens.

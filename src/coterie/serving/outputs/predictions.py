@@ -20,6 +20,7 @@ from torch import Tensor
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
+from coterie.data.sources import Data
 from coterie.errors import JobError, quoted
 from coterie.llm.generation.request import Request
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -64,7 +65,7 @@ def predict_all(
 
 
 def predict_files(
-    model: ServedModel, inputs: Arrays, files: Sequence[str], only_file: Path
+    model: ServedModel, inputs: Arrays, files: Sequence[str], only_file: Data
 ) -> list[Prediction]:
     """Predict all samples, which come from `files`, or from `only_file` if that list is empty.
 
