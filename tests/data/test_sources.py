@@ -127,6 +127,11 @@ def test_a_sheet_keeps_dates_percentages_and_codes_and_loses_its_title_and_total
     assert (table.line_numbers, table.decimal) == ((4, 5), ".")
 
 
+def test_an_ambiguous_number_that_a_sheet_stores_as_text_is_reported():
+    write_book(May=[["y"], ["1,250"]])
+    assert "stores 1,250 as text" in read("b.xlsx").notes[0]
+
+
 def test_one_of_several_sheets_must_be_named():
     write_book(May=[["y"], [1]], June=[["y"], [2]])
     assert read("b.xlsx#june").rows == [("2",)]

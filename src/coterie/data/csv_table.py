@@ -33,6 +33,7 @@ MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
+_AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
 _QUOTED = re.compile(r'"[^"]*"')
 
 Cells = tuple[str, ...]
@@ -393,7 +394,13 @@ def parse_csv(
         return _table_of(source, _all_records(source), wanted, texts, classes)
     source = replace(source, separator=",")
     rows = [Record(n, n, each.cells) for n, each in enumerate(source.records(), start=1)]
-    return replace(_table_of(source, rows, wanted, texts, classes), decimal=".", row_word="row")
+    table = _table_of(source, rows, wanted, texts, classes)
+    notes = [
+        f"The sheet stores {found[1]} as text. In a column of numbers, its comma is read as a "
+        "thousands separator. If it is a decimal comma, convert the cells to numbers."
+        for found in islice(_AMBIGUOUS_TEXT.finditer(text), 1)
+    ]
+    return replace(table, notes=(*table.notes, *notes), decimal=".", row_word="row")
 
 
 def choose_separator(text: str, wanted: Sequence[str], has_text: bool = False) -> CsvText:
