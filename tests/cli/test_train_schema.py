@@ -17,7 +17,7 @@ def trained(tmp_path_factory):
     folder = tmp_path_factory.mktemp("orders")
     write_orders(folder / "orders.csv")
     with contextlib.chdir(folder):
-        return folder, coterie("train orders.csv --label refund --epochs 12").output
+        return folder, coterie("train orders.csv --label refund --epochs 25").output
 
 
 @pytest.fixture(autouse=True)
