@@ -25,7 +25,7 @@ def hash_cells(cells: Column, rows_S: NDArray[Any]) -> Hashes:
     point_S, comma_S = (each[rows_S] for each in cells.readings)
     numbers_S = np.where(np.isnan(point_S), comma_S, point_S) + 0.0  # This turns -0 into 0.
     words = np.flatnonzero(~(np.abs(numbers_S) < 2**53))  # Longer codes would be rounded.
-    hashes_S = numbers_S.view(np.int64)
+    hashes_S: NDArray[np.int64] = numbers_S.view(np.int64)
     if 2 * len(words) > len(cells):
         hashes_S[words] = cells.map(_hash_text, np.int64)[rows_S[words]]
     else:

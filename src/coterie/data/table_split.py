@@ -80,6 +80,7 @@ class LabelledRows:
         return choose_held_out(self.targets_S, split.fraction)
 
     def _times(self, name: str, order: str | None) -> NDArray[Any]:
+        times_S: NDArray[Any]
         if not order and self.table.cells(name).is_number[self.rows_S].mean() > 0.5:
             times_S = self.table.select([name]).numbers(is_blank)[self.rows_S, 0]
         else:

@@ -25,9 +25,7 @@ from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.event_text import format_number
-from coterie.runs.log.shown_metrics import (
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import shown_metrics
 from coterie.runs.recorder import RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.building.allowed_calls import check_calls

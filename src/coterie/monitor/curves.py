@@ -7,9 +7,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from coterie.runs.log.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
-from coterie.runs.log.shown_metrics import (
-    BASELINES,
-)
+from coterie.runs.log.shown_metrics import BASELINES
 
 FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event kind.
     "progress": {

@@ -34,9 +34,7 @@ from coterie.runs.log.event_text import (
     printable,
     text_of,
 )
-from coterie.runs.log.shown_metrics import (
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import shown_metrics
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
 INTERVAL_FRACTION, MAX_INTERVAL_S = 0.2, 600.0

@@ -19,10 +19,7 @@ from coterie.runs.log.event_text import (
     texts_of,
 )
 from coterie.runs.log.plan_text import describe_plan
-from coterie.runs.log.shown_metrics import (
-    BASELINES,
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import BASELINES, shown_metrics
 
 
 def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:

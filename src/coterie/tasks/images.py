@@ -27,14 +27,12 @@ from coterie.data.image_folder import (
 from coterie.data.images import convert_image, decode_image, on_white
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
-from coterie.runs.log.shown_metrics import (
-    TRIVIAL_ACCURACY,
-)
-from coterie.tasks import tabular
+from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY
 from coterie.tasks.datasets.samples import MapStyle, read_samples
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.tabular import METRICS
 
 MAX_CACHED_BYTES = 512 << 20  # of resized images, for each dataset
 
@@ -182,7 +180,7 @@ def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
         ImageSet(*train, data.summary["digest"], spec, augments=True),
         ImageSet(*test, "", spec, augments=False),
         functools.partial(_cross_entropy, num_classes=len(spec.classes)),
-        metrics={metric: getattr(tabular, metric) for metric in (*spec.scores, TRIVIAL_ACCURACY)},
+        metrics={metric: METRICS[metric] for metric in (*spec.scores, TRIVIAL_ACCURACY)},
     )
 
 

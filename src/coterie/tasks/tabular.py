@@ -55,3 +55,17 @@ def trivial_accuracy(predictions: Tensor, targets: Tensor) -> float:
 def trivial_rmse(predictions: Tensor, targets: Tensor) -> float:
     """Return the RMSE of always predicting the mean target."""
     return metrics.trivial_rmse(targets.numpy())
+
+
+METRICS = {
+    metric.__name__: metric
+    for metric in (
+        accuracy,
+        balanced_accuracy,
+        auroc,
+        r2,
+        negative_rmse,
+        trivial_accuracy,
+        trivial_rmse,
+    )
+}

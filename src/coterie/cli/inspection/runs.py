@@ -19,9 +19,7 @@ from coterie.cli.output import (
     find_run,
     runs_in,
 )
-from coterie.runs.log.shown_metrics import (
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import shown_metrics
 
 app = typer.Typer(cls=Group, invoke_without_command=True)
 

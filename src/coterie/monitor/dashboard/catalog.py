@@ -21,9 +21,7 @@ from coterie.runs.folder.find_run import EVENTS_FILE, runs_in
 from coterie.runs.folder.overview import overview_of
 from coterie.runs.folder.run_lock import find_user
 from coterie.runs.log.event_text import json_numbers, number_of, printable
-from coterie.runs.log.shown_metrics import (
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import shown_metrics
 
 MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 

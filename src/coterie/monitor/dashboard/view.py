@@ -21,11 +21,7 @@ from coterie.runs.log.event_text import (
     numbers_of,
     text_of,
 )
-from coterie.runs.log.shown_metrics import (
-    shown_metrics,
-    shown_name,
-    shown_value,
-)
+from coterie.runs.log.shown_metrics import shown_metrics, shown_name, shown_value
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # Marks an interval of an agent's history in which it was absent.

@@ -24,10 +24,7 @@ from coterie.runs.log.event_text import (
     json_numbers,
     printable,
 )
-from coterie.runs.log.shown_metrics import (
-    shown_name,
-    shown_value,
-)
+from coterie.runs.log.shown_metrics import shown_name, shown_value
 from coterie.runs.spreadsheet_text import escape_formula
 
 NUM_DEFAULT_CURVES = 4

@@ -17,10 +17,7 @@ from coterie.monitor.curves import Point
 from coterie.monitor.plots.comparison import RunCurves
 from coterie.monitor.settings import differing
 from coterie.runs.log.event_text import BLANK, printable
-from coterie.runs.log.shown_metrics import (
-    shown_name,
-    shown_value,
-)
+from coterie.runs.log.shown_metrics import shown_name, shown_value
 
 MAX_CURVES, MAX_RUNS = 16, 40
 MAX_POINTS = 300  # A line with more points is averaged.

@@ -17,7 +17,10 @@ from coterie.errors import JobError
 
 # These keys decide what is learned, whereas the others decide where and for how long.
 TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "script.args")
-FINETUNE_KEYS = ("task.model", "task.train", "task.lora", "optimizer", "seed")
+FINETUNE_KEYS = (
+    *("task.model", "task.lora", "optimizer", "seed"),
+    *("task.train", "task.validation", "task.columns", "task.keep"),
+)
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
 

@@ -21,10 +21,7 @@ from coterie.runs.log.plan_text import (
     strategy_name,
     with_strategy_names,
 )
-from coterie.runs.log.shown_metrics import (
-    shown_name,
-    shown_value,
-)
+from coterie.runs.log.shown_metrics import shown_name, shown_value
 
 Event = Mapping[str, Any]
 EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run.

@@ -23,12 +23,7 @@ from coterie.data.metrics import (
     trivial_accuracy,
     trivial_rmse,
 )
-from coterie.runs.log.shown_metrics import (
-    BASELINES,
-    TRIVIAL_ACCURACY,
-    TRIVIAL_RMSE,
-    shown_metrics,
-)
+from coterie.runs.log.shown_metrics import BASELINES, TRIVIAL_ACCURACY, TRIVIAL_RMSE, shown_metrics
 
 MAX_SHOWN_CLASSES = 30
 

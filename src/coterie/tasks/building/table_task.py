@@ -27,17 +27,14 @@ from coterie.data.table_encoding import (
 from coterie.data.table_split import LabelledRows, Split
 from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError
-from coterie.runs.log.shown_metrics import (
-    TRIVIAL_ACCURACY,
-    TRIVIAL_RMSE,
-)
-from coterie.tasks import tabular
+from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
 from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.table_features import TableFeatures, load_encoder
+from coterie.tasks.tabular import METRICS
 
 REMEDY = "Correct the file, or add the value to the job file."
 
@@ -99,7 +96,7 @@ def table_task(
         train,
         test,
         F.cross_entropy if spec.classes else mse,
-        metrics={metric: getattr(tabular, metric) for metric in (*spec.scores, baseline) if metric},
+        metrics={metric: METRICS[metric] for metric in (*spec.scores, baseline) if metric},
     )
 
 
