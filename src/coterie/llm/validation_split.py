@@ -27,4 +27,5 @@ def held_out_records(keys: Sequence[Hashable], fraction: float | None) -> set[in
     for group in ordered:
         if len(chosen) + len(group) <= size:
             chosen.update(group)
-    return chosen or set(min(ordered, key=len))
+    smallest = min(ordered, key=len)
+    return chosen or set(smallest)
