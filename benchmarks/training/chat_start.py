@@ -54,7 +54,7 @@ def start_coterie(num_chats: int) -> None:
     import coterie
 
     def show(event: Row) -> None:
-        if event.get("step") or event.get("steps"):
+        if event["kind"] == "committed":
             report_and_exit()
 
     options = {"validation": 1 / num_chats, "overrides": {"task.precision": "float32"}}
