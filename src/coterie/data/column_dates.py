@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,6 +18,7 @@ from coterie.errors import JobError
 EXAMPLES = {"dmy": "31/01/2024", "mdy": "01/31/2024", "ymd": "24/01/31"}
 ORDER_NAMES = {"dmy": "day first", "mdy": "month first", "ymd": "year first"}
 NUM_QUICK_CELLS = 30
+_PLAIN_NUMBER = re.compile(r"-?\d{1,7}([.,]\d+)?")
 
 
 def read_dates(
@@ -58,7 +59,8 @@ def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dic
     """
     cells = table.cells(name)
     sample = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
-    if not any(_is_date(c) or parse_time(c) is not None for c in islice(sample, NUM_QUICK_CELLS)):
+    first = (cell for cell in sample[:NUM_QUICK_CELLS] if not _PLAIN_NUMBER.fullmatch(cell))
+    if not any(_is_date(cell) or parse_time(cell) is not None for cell in first):
         return None
     if _all_parse(cells, parse_time):  # A single 25:10 shows that these are durations.
         return {"type": "time"}

@@ -220,7 +220,7 @@ def encode_labelled(
         has_label_S = ~np.isnan(raw[spec.label])
     if not has_label_S.any():
         raise JobError(f"The column {spec.label} is missing in every row. Add the labels.")
-    skipped = [table.line_numbers[row] for row in np.flatnonzero(~has_label_S)]
+    skipped = [table.line_numbers[row] for row in np.flatnonzero(~has_label_S).tolist()]
     text = f"Skipped {len(skipped):,} of {len(table.rows):,} rows because {spec.label} is missing"
     notes += note_lines(text, skipped, table.row_word)
     inputs_SF = encode(raw, spec.inputs, tokenize)
