@@ -8,6 +8,7 @@ import pytest
 from coterie.config.job import parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import RESTRICTIONS, ignored_settings
+from coterie.config.table_spec import TableSpec
 from coterie.deploy.cluster_job import cluster_job
 from coterie.errors import JobError
 from tests.support.refusals import refusal
@@ -15,6 +16,7 @@ from tests.support.refusals import refusal
 TASK = {"model": "m:net", "train": "m:train", "test": "m:test"}
 PLAIN = {"name": "j", "task": TASK, "optimizer": "m:sgd", "batch": 8, "until": {"minutes": 1}}
 SCRIPT = {"path": "s.py", "digest": "0"}
+TABLE = {"train": "t.csv", "label": "y", "columns": [{"name": "x", "type": "text"}]}
 GUESTS = {"guests": 9}
 NOISE = {"epsilon": 8, "noise": 1.0}
 # A valid job of each kind, and the values with which it gets each feature.
@@ -35,6 +37,8 @@ KINDS = {
 FEATURES = {
     "task": {"task": TASK},
     "task.blocks": {"task": {"blocks": "layers"}},
+    "task.split_column": {"task": TableSpec(**TABLE, split="time", split_column="day")},
+    "task.pretrained": {"task": TableSpec(**TABLE, pretrained="bert")},
     "task.kind": {"task": {"kind": "clusters"}},
     "optimizer": {"optimizer": "m:sgd"},
     "scheduler": {"scheduler": "m:schedule"},

@@ -40,6 +40,8 @@ def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
             raise
         raise JobError(f"coterie {command.name}: {error.format_message()}") from None
     _check_options(command, options)
+    if command.name == "train":  # It takes several tables, but only one job file.
+        options["path"] = options["paths"][0]
     return options
 
 
