@@ -139,9 +139,9 @@ def test_commands_and_their_options_are_frozen() -> None:
         if not command.hidden
     }
     assert shown == {
-        "init": ["path", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
+        "init": ["paths", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
         "evaluate": [
-            *("run", "file", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
+            *("run", "files", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
             *("--runs", "--json"),
         ],
         "finetune": [
@@ -157,7 +157,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "examples": ["name", "--to", "--json"],
         "runs": ["--runs", "--json"],
         "train": [
-            "path",
+            "paths",
             *DATA,
             *LEARN,
             "--keys",
