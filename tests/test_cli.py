@@ -118,7 +118,10 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
-DATA = ("--label", "--ignore", "--objective", "--model")
+DATA = (
+    *("--label", "--ignore", "--objective", "--date-order", "--model"),
+    *("--validation", "--split-by-time", "--split-by-group"),
+)
 LEARN = (
     *("--invite", "--share-data", "--backup-on", "--no-encrypt"),
     *("--epochs", "--agents", "--speeds", "--strategy", "--exact", "--name", "--seed"),
@@ -136,9 +139,9 @@ def test_commands_and_their_options_are_frozen() -> None:
         if not command.hidden
     }
     assert shown == {
-        "init": ["path", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
+        "init": ["paths", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
         "evaluate": [
-            *("run", "file", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
+            *("run", "files", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
             *("--runs", "--json"),
         ],
         "finetune": [
@@ -154,7 +157,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "examples": ["name", "--to", "--json"],
         "runs": ["--runs", "--json"],
         "train": [
-            "path",
+            "paths",
             *DATA,
             *LEARN,
             "--keys",
@@ -167,7 +170,16 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--json",
             "--plain",
         ],
-        "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
+        "predict": [
+            "source",
+            "files",
+            *MODEL,
+            "--probabilities",
+            "--out",
+            "--id",
+            "--runs",
+            "--json",
+        ],
         "chat": [
             *("source", "message", *MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--system", "--temperature", "--max-tokens", "--seed"),

@@ -2,12 +2,14 @@
 
 import contextlib
 import csv
+import gzip
 import json
 import shutil
 import sys
 from pathlib import Path
 
 import numpy as np
+import openpyxl
 import pytest
 from typer.testing import CliRunner
 
@@ -55,6 +57,28 @@ def trained(tmp_path_factory):
 def folder(trained, monkeypatch):
     monkeypatch.chdir(trained)
     return trained
+
+
+def test_workbooks_and_compressed_parts_stand_in_for_the_file(folder):
+    header, *lines = Path("people.csv").read_text().splitlines()
+    for number, part in enumerate((lines[:50], lines[50:])):
+        Path(f"part{number}.csv.gz").write_bytes(gzip.compress("\n".join([header, *part]).encode()))
+    book = openpyxl.Workbook()
+    for line in ("People", header, *lines):
+        book.active.append([int(cell) if cell.isdigit() else cell for cell in line.split(",")])
+    book.save("book.xlsx")
+
+    def results(data):
+        rows = csv.DictReader(coterie(f"predict people {data} --id wealth").stdout.splitlines())
+        return [row | {"file": ""} for row in rows], coterie(f"evaluate people {data}").stdout
+
+    expected = results("people.csv")
+    for data in ("book.xlsx#Sheet", "part?.csv.gz", "part0.csv.gz part1.csv.gz"):
+        assert results(data) == expected
+    coterie("init part0.csv.gz part1.csv.gz --label income --ignore wealth")
+    task = load_job("part0.yaml").task
+    assert task.train == ["part0.csv.gz", "part1.csv.gz"]
+    assert task.columns == load_job("people.yaml").task.columns
 
 
 def test_files_and_requests_give_the_same_predictions(folder):
@@ -186,7 +210,7 @@ def test_init_writes_a_job_that_finds_its_table(folder):
         ("train people.csv --label incom", "no column incom"),
         ("train people.csv --label income --resume", "from its job file"),
         ("train people.csv --label job --objective regression", "'clerk' in line 2"),
-        ("train people.xlsx", "as CSV or Parquet"),
+        ("train people.xls", "as CSV, Parquet or .xlsx"),
         ("train people.yaml --label income", "only to tables"),
         ("init people.csv --label income", "already exists"),
         ("init --task people.csv", "--label"),
@@ -235,7 +259,7 @@ def test_agents_can_tell_that_their_copies_of_a_table_differ(folder, tmp_path):
 def test_the_summary_shows_the_accuracy_of_the_weights_that_predict_uses(folder):
     events = map(json.loads, Path("runs/people/events.jsonl").read_text().splitlines())
     [summary] = (event for event in events if event["kind"] == "summary")
-    assert "with accuracy 1, balanced_accuracy 1" in dict(summary_rows(summary))["best"]
+    assert "accuracy 1, balanced_accuracy 1, auroc 1" in dict(summary_rows(summary))["result"]
 
 
 def test_all_columns_are_offered_as_the_label(folder):
@@ -250,3 +274,14 @@ def test_a_resumed_run_warns_if_its_rows_were_reordered(folder, tmp_path, monkey
     header, *rows = Path("people.csv").read_text().splitlines()
     Path("people.csv").write_text("\n".join([header, *sorted(rows)]))
     assert "order differ" in coterie(f"{resume} 10").output
+
+
+def test_predict_gives_the_probability_of_every_class(folder):
+    command = "predict people people.csv --probabilities"
+    row = next(csv.DictReader(coterie(command).stdout.splitlines()))
+    assert row[f"probability_{row['prediction']}"] == row["probability"]
+    found = json.loads(coterie(f"{command} --json").stdout)["answers"][0]["probabilities"]
+    assert sum(found.values()) == pytest.approx(1)
+    assert found == pytest.approx(
+        {c: float(row[f"probability_{c}"]) for c in ("high", "low")}, 1e-5
+    )

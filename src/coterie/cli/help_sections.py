@@ -31,6 +31,7 @@ _TRAINING = {
     "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
+_DATA = "label ignore objective date-order model validation split-by-time split-by-group"
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits"}
 _OUTPUT = {"Output": "dashboard runs json plain help"}
@@ -39,12 +40,13 @@ _OUTPUT = {"Output": "dashboard runs json plain help"}
 OPTION_SECTIONS = {
     "train": {
         EVERYDAY: "epochs agents invite resume name set seed",
-        "Tables and images": "label ignore objective model",
+        "Tables and images": _DATA,
         **_TRAINING,
     },
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
-        "Training": "steps batch lr max-length validation seed trust-remote-code set",
+        "Training": "steps batch lr max-length seed trust-remote-code set",
+        "Data": "validation columns keep ignore",
         **_TRAINING,
     },
     "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
@@ -55,8 +57,11 @@ OPTION_SECTIONS = {
         "This machine": "memory threads root allow",
         "Federated learning": "data yes edge",
     },
-    "init": {EVERYDAY: "kind task set schema", "Tables and images": "label ignore objective model"},
-    "predict": {EVERYDAY: "out id", **_LOADING},
+    "init": {
+        EVERYDAY: "kind task set schema",
+        "Tables and images": _DATA,
+    },
+    "predict": {EVERYDAY: "out id probabilities", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
     "chat": {EVERYDAY: "system temperature max-tokens seed", **_LOADING, **_LARGE},

@@ -12,31 +12,28 @@ import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.cell_numbers import is_missing as is_missing
+from coterie.data.cell_numbers import is_number as is_number
+from coterie.data.cell_numbers import readings as readings
+from coterie.data.column import Column, ColumnRows, Numbers
+from coterie.data.progress import progress
+from coterie.data.size_limits import check_record
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 
-_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
-# Indian grouping has pairs of digits before the last three: 12,34,567.
-_GROUPED = {
-    mark: re.compile(rf"[-+]?[1-9](\d?\d?(\{mark}\d{{3}})+|\d?(\{mark}\d\d)+\{mark}\d{{3}})")
-    for mark in ".,"
-}
-_SPACED = re.compile(r"[-+]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")  # 1 234 567
-_SPELLINGS = str.maketrans("−\uff0d\uff0e\u00a0\u202f\u2009", "--.   ")
-_TRUTH = {"true": 1.0, "false": 0.0}
-_MISSING = {"nan", "na", "n/a", "#n/a", "null", "none", "?", "-", "\\n", "inf", "-inf", "infinity"}
 SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
+_AMBIGUOUS_TEXT = re.compile(r'" *([-+]?[1-9]\d?\d?,\d{3}) *"')
 _QUOTED = re.compile(r'"[^"]*"')
 
 Cells = tuple[str, ...]
@@ -44,10 +41,10 @@ TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
 SKIPPED_AS_TOTAL = " is skipped as a total of the rows above."
+READ_AS_SAMPLE = " is read as a sample, as it is not a total."
+REPEATED_HEADER = "The header is repeated, and is read as a sample"
+READING_ROWS = "Reading the rows"
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
-
-NumberedRow = tuple[int, tuple[str, ...]]  # a line number and the row's cells
-Readings = Callable[[str], Sequence[float | None]]  # a cell's value with each decimal mark
 
 _LABEL = re.compile(
     r"(.*\s)?((sub-?)?total[es]?|totaal|sum|suma|somme|\w*summe|\w*gesamt|\w*ergebnis"
@@ -57,45 +54,6 @@ _LABEL = re.compile(
 MAX_LABEL_CHARS = 60
 # After this many labelled rows that are not totals, the label is an ordinary value.
 MAX_DOUBTS = 10
-
-
-def readings(cell: str) -> tuple[float | None, float | None]:
-    """Return a cell's value with a decimal point and with a decimal comma, or None for each.
-
-    >>> readings("1.234,5"), readings("1.250"), readings("0.250"), readings("3 kg")
-    ((None, 1234.5), (1.25, 1250.0), (0.25, None), (None, None))
-    """
-    if cell.isdecimal():
-        value = _finite(float(cell))
-        return value, value
-    text = cell.strip().translate(_SPELLINGS)
-    if _SPACED.fullmatch(text):
-        text = re.sub("[ '’]", "", text)
-    return _parse(text, ".", ","), _parse(text, ",", ".")
-
-
-def is_number(cell: str) -> bool:
-    """Check whether a cell is a number with either decimal mark."""
-    return readings(cell) != (None, None)
-
-
-def is_missing(cell: str) -> bool:
-    """Check whether a cell holds a common marker for a missing value, such as NaN."""
-    return cell.strip().lower() in _MISSING
-
-
-def _parse(text: str, decimal: str, group: str) -> float | None:
-    whole, mark, fraction = text.partition(decimal)
-    if group in whole:
-        if not _GROUPED[group].fullmatch(whole):
-            return None
-        whole = whole.replace(group, "")
-    plain = whole + ("." if mark else "") + fraction
-    return _finite(float(plain)) if _NUMBER.fullmatch(plain) else _TRUTH.get(text.lower())
-
-
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None
 
 
 @dataclass(frozen=True)
@@ -141,15 +99,15 @@ class CsvText:
                 found += [cls([names, *lines[1:]], separator) for separator in SEPARATORS]
         return found
 
-    def preview(self) -> list[Cells]:
+    def preview(self, num_extra: int = 0) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
-        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self._is_padded())
+        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self.is_padded())
         filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
-        return list(islice(filled, NUM_PREVIEW_RECORDS))
+        return list(islice(filled, NUM_PREVIEW_RECORDS + num_extra))
 
     def records(self) -> Iterator[Record]:
         """Yield all records, and raise `JobError` for a quote that is not closed properly."""
-        is_padded = self._is_padded()
+        is_padded = self.is_padded()
         reader = csv.reader(
             self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
         )
@@ -180,7 +138,7 @@ class CsvText:
     def _lines_of(self, record: Record) -> Sequence[str]:
         return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
 
-    def _is_padded(self) -> bool:
+    def is_padded(self) -> bool:
         """Check whether a space follows the separators, as in `a, "b, c"`."""
         top = _QUOTED.sub("q", "".join(self.lines[:NUM_PREVIEW_RECORDS]))
         padded = f"{self.separator} "
@@ -246,24 +204,39 @@ class CsvTable:
     """The cells of a table, with the names of its columns if it has any."""
 
     names: tuple[str, ...]
-    rows: tuple[Cells, ...]
-    line_numbers: tuple[int, ...]
+    rows: Sequence[Cells]
+    line_numbers: Sequence[int]
     notes: tuple[str, ...] = field(default=(), compare=False)  # warnings for the user
     separator: str = ","
     row_word: str = "line"  # what `line_numbers` count
     decimal: str = ""  # the decimal mark if it is known, and otherwise it is inferred
     is_by_record: bool = False  # whether no cell may change how another row is read
 
+    @functools.cached_property
+    def columns(self) -> tuple[Column, ...]:
+        """The cells by column, which is the fast way to read a large table."""
+        if isinstance(self.rows, ColumnRows):
+            return self.rows.columns
+        width = len(self.rows[0] if self.rows else self.names)
+        return tuple(Column([row[place] for row in self.rows]) for place in range(width))
+
     def select(self, wanted: Sequence[str]) -> CsvTable:
         """Return the named columns in that order, or raise if one is missing or repeated."""
-        places = find_columns(self.names, wanted)
-        rows = tuple(tuple([row[place] for place in places]) for row in self.rows)
-        return replace(self, names=tuple(wanted), rows=rows)
+        columns = [self.columns[place] for place in find_columns(self.names, wanted)]
+        return replace(self, names=tuple(wanted), rows=ColumnRows(columns, len(self.rows)))
+
+    def cells(self, name: str) -> Column:
+        """Return a column whose exact name is known."""
+        return self.columns[self.names.index(name)]
 
     def column(self, name: str) -> list[str]:
-        """Return the cells of a column whose exact name is known."""
-        place = self.names.index(name)
-        return [row[place] for row in self.rows]
+        """Return the cells of a column as a list."""
+        return self.cells(name).tolist()
+
+    def with_cells(self, changed: Mapping[str, Column]) -> CsvTable:
+        """Return the table with some columns replaced."""
+        columns = [changed.get(n, each) for n, each in zip(self.names, self.columns, strict=True)]
+        return replace(self, rows=ColumnRows(columns, len(self.rows)))
 
     def by_record(self, decimal: str = "") -> CsvTable:
         """Return a table that is refused where the reading of a row would depend on other rows."""
@@ -274,44 +247,57 @@ class CsvTable:
             )
         return replace(self, decimal=self.decimal or decimal, is_by_record=True)
 
-    def numbers(self) -> NDArray[np.float64]:
-        """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one."""
-        values = [self._readings[cell] for row in self.rows for cell in row]
-        if (None, None) in values:
-            cell, place = self._locate(values.index((None, None)))
+    def numbers(self, is_gap: Callable[[str], bool] | None = None) -> NDArray[np.float64]:
+        """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one.
+
+        A cell that is not a number becomes NaN if `is_gap` accepts it.
+        """
+        if (invalid := self._first_invalid(is_gap)) is not None:
+            cell, place = self._locate(invalid)
             found = repr(cell) if cell else "an empty cell"
             raise JobError(
                 f"The table has {found:.60} in {place}, where a number is needed. Correct the "
                 "value, or remove its row."
             )
-        mark = self._decimal_mark(values)
-        return np.array([each[mark] for each in values], np.float64).reshape(len(self.rows), -1)
+        mark = 0 if self.decimal else self._decimal_mark()
+        values = [each[mark] for each in self._readings]
+        return np.stack(values, axis=1) if values else np.empty((len(self.rows), 0))
 
-    def number_notes(self) -> list[str]:
+    def number_notes(self, is_gap: Callable[[str], bool] | None = None) -> list[str]:
         """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
-        values = self._readings.values()
-        if self.decimal or self.separator == "," or any(None in each for each in values):
+        if self.decimal or self.separator == "," or self._first_invalid(is_gap) is not None:
             return []
-        doubtful = (cell.strip() for cell, each in self._readings.items() if each[0] != each[1])
-        if (cell := next(doubtful, None)) is None:
+        is_settled = any((np.isnan(a) != np.isnan(b)).any() for a, b in self._readings)
+        if is_settled or (first := self._first(abs(a - b) > 0 for a, b in self._readings)) is None:
             return []
         return [
-            f"Numbers such as {cell} are read with a decimal point. If the point separates "
-            "thousands, save the numbers without it."
+            f"Numbers such as {self._locate(first)[0]} are read with a decimal point. If the point "
+            "separates thousands, save the numbers without it."
         ]
 
-    @functools.cached_property
-    def _readings(self) -> dict[str, tuple[float | None, float | None]]:
-        distinct = dict.fromkeys(cell for row in self.rows for cell in row)
-        if not self.decimal:
-            return {cell: readings(cell) for cell in distinct}
-        values = {cell: readings(cell)[self.decimal == ","] for cell in distinct}
-        return {cell: (value, value) for cell, value in values.items()}
+    @property
+    def _readings(self) -> list[tuple[NDArray[np.float64], ...]]:
+        if self.decimal:
+            return [(column.readings[self.decimal == ","],) * 2 for column in self.columns]
+        return [column.readings for column in self.columns]
 
-    def _decimal_mark(self, values: Sequence[tuple[float | None, float | None]]) -> int:
+    def _first(self, masks: Iterable[NDArray[np.bool_]]) -> int | None:
+        """Return the first cell that the mask of its column selects, counting row by row."""
+        width = len(self.columns)
+        found = (int(mask.argmax()) * width + n for n, mask in enumerate(masks) if mask.any())
+        return min(found, default=None)
+
+    def _first_invalid(self, is_gap: Callable[[str], bool] | None) -> int | None:
+        masks = [np.isnan(point) & np.isnan(comma) for point, comma in self._readings]
+        for column, mask in zip(self.columns, masks, strict=True):
+            if is_gap and len(rows := np.flatnonzero(mask)):
+                mask[rows] = ~column.take(rows).map(is_gap, bool)
+        return self._first(masks)
+
+    def _decimal_mark(self) -> int:
         """Return 0 for a decimal point and 1 for a decimal comma."""
-        needs_point = next((n for n, each in enumerate(values) if each[1] is None), None)
-        needs_comma = next((n for n, each in enumerate(values) if each[0] is None), None)
+        needs_point = self._first(np.isnan(b) & ~np.isnan(a) for a, b in self._readings)
+        needs_comma = self._first(np.isnan(a) & ~np.isnan(b) for a, b in self._readings)
         if needs_point is not None and needs_comma is not None:
             both = [" in ".join(self._locate(n)) for n in (needs_point, needs_comma)]
             raise JobError(
@@ -321,21 +307,21 @@ class CsvTable:
         # Read by record, an ambiguous number gets a decimal point or is refused.
         if needs_point is not None or (needs_comma is not None and not self.is_by_record):
             return int(needs_comma is not None)
-        for number in (
-            n for n, each in enumerate(values) if None not in each and each[0] != each[1]
-        ):
-            cell, place = self._locate(number)
-            if "," in cell or self.separator == ";" or needs_comma is not None:
-                low, high = sorted(each or 0.0 for each in values[number])
-                remedy = (
-                    'Set `decimal: "."` or `decimal: ","` in your data file.'
-                    if self.is_by_record
-                    else "Save the numbers without thousands separators, or with a fourth decimal "
-                    "place."
-                )
-                raise JobError(
-                    f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. {remedy}"
-                )
+        doubts_points = self.separator == ";" or needs_comma is not None
+        # Of the ambiguous cells, those with a comma are larger with a decimal point.
+        masks = (abs(a - b) > 0 if doubts_points else abs(a) > abs(b) for a, b in self._readings)
+        if (ambiguous := self._first(masks)) is not None:
+            cell, place = self._locate(ambiguous)
+            low, high = sorted(each or 0.0 for each in readings(cell))
+            remedy = (
+                'Set `decimal: "."` or `decimal: ","` in your data file.'
+                if self.is_by_record
+                else "Save the numbers without thousands separators, or with a fourth decimal "
+                "place."
+            )
+            raise JobError(
+                f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. {remedy}"
+            )
         return int(needs_comma is not None)
 
     def _locate(self, number: int) -> tuple[str, str]:
@@ -392,6 +378,7 @@ def parse_csv(
     wanted: Sequence[str] = (),
     texts: Collection[str] = (),
     classes: Collection[str] = (),
+    is_sheet: bool = False,
 ) -> CsvTable:
     """Return the table in a text, without its title, empty rows and totals.
 
@@ -402,27 +389,67 @@ def parse_csv(
     >>> table.select(["size", "age"]).numbers()
     array([[ 1.5, 31. ]])
     """
-    candidates = CsvText.candidates(text, wanted, has_text=bool(texts))
-    source = max(candidates, key=lambda each: _fitness(each.preview(), wanted))
-    records = list(source.records())
+    source = choose_separator(text, wanted, bool(texts) or is_sheet)
+    if not is_sheet:
+        return _table_of(source, _all_records(source), wanted, texts, classes)
+    source = replace(source, separator=",")
+    rows = [Record(n, n, each.cells) for n, each in enumerate(source.records(), start=1)]
+    table = _table_of(source, rows, wanted, texts, classes)
+    notes = [
+        f"The sheet stores {found[1]} as text. In a column of numbers, its comma is read as a "
+        "thousands separator. If it is a decimal comma, convert the cells to numbers."
+        for found in islice(_AMBIGUOUS_TEXT.finditer(text), 1)
+    ]
+    return replace(table, notes=(*table.notes, *notes), decimal=".", row_word="row")
+
+
+def choose_separator(text: str, wanted: Sequence[str], has_text: bool = False) -> CsvText:
+    """Return the text with the separator that fits its first rows best."""
+    candidates = CsvText.candidates(text, wanted, has_text)
+    return max(candidates, key=lambda each: _fitness(each.preview(), wanted))
+
+
+def text_places(names: Sequence[str], texts: Collection[str] = ()) -> set[int]:
+    """Return the positions of the columns whose cells never mark a total."""
+    text_names = {_normalize(name) for name in (TEXT_COLUMN, *texts)}
+    return {place for place, name in enumerate(names) if _normalize(name) in text_names}
+
+
+def _all_records(source: CsvText) -> list[Record]:
+    records: list[Record] = []
+    with progress(READING_ROWS, len(source.lines)) as advance:
+        for record in source.records():
+            records.append(record)
+            if record.last_line > record.line:
+                check_record(sum(map(len, record.cells)), lambda: records[-1].line)
+            advance(record.last_line - record.line + 1)
+    return records
+
+
+def _table_of(
+    source: CsvText,
+    records: Sequence[Record],
+    wanted: Sequence[str],
+    texts: Collection[str],
+    classes: Collection[str],
+) -> CsvTable:
     filled = [record for record in records if not record.is_empty]
     if not filled:
         raise JobError("The file is empty. Check its path.")
-    header, start_line, notes = _find_start(filled, wanted)
+    header, start_line, notes = find_start(filled, wanted)
     names = tuple(cell.strip() for cell in header.cells) if header else ()
     body = [record for record in records if record.line >= start_line]
     width = len(names) or _usual(len(record.cells) for record in body if not record.is_empty)
     kept = [record for record in body if not record.is_empty or (width == 1 and _is_null(record))]
-    text_names = {_normalize(name) for name in (TEXT_COLUMN, *texts)}
-    text_places = {place for place, name in enumerate(names) if _normalize(name) in text_names}
-    numbered = [(record.line, record.cells) for record in kept]
-    samples, totals = without_totals(numbered, readings, text_places, classes)
+    all_cells, places = [record.cells for record in kept], text_places(names, texts)
+    skipped, totals = find_totals(all_cells, _lines(kept), range(len(kept)), places, classes)
+    samples = [(record.line, record.cells) for n, record in enumerate(kept) if n not in skipped]
     if not samples:
         raise JobError("The table has no rows below its header. Add the samples.")
-    notes += [*_empty_rows(body, width), *_joined_rows(source, kept), *totals]
+    notes += [*_empty_rows(body, width), *note_joined(source.joined_rows(kept)), *totals]
     notes += _uneven_rows(samples, names)
     repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
-    notes += note_lines("The header is repeated, and is read as a sample", repeats)
+    notes += note_lines(REPEATED_HEADER, repeats)
     rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
     lines = tuple(line for line, _ in samples)
     separator = source.separator if width > 1 and source.separator != " " else ","
@@ -434,20 +461,20 @@ def _fitness(rows: Sequence[Cells], wanted: Sequence[str]) -> tuple[int, float]:
     """Rate a separator by how early it reveals the wanted names, then by rows of equal width."""
     if not rows:
         return 0, 0.0
-    if (named := _find_named_row(rows, wanted)) is not None:
+    if (named := find_named_row(rows, wanted)) is not None:
         widths = [len(row) for row in rows[named:]]
         return MAX_TITLE_ROWS - named, widths.count(widths[0]) / len(widths) + (widths[0] > 1)
     width, count = Counter(len(row) for row in rows).most_common(1)[0]
     return 0, count / len(rows) if width > 1 else 0.0
 
 
-def _find_start(
+def find_start(
     filled: Sequence[Record], wanted: Sequence[str]
 ) -> tuple[Record | None, int, list[str]]:
     """Return the header if there is one, the line where samples start, and warnings."""
     rows = [record.cells for record in filled]
     notes = []
-    place = _find_named_row(rows, wanted)
+    place = find_named_row(rows, wanted)
     if place is None:
         place = _first_whole_row(rows)
         if _counts_columns(rows[place]) and len(rows) > place + 1:
@@ -469,7 +496,8 @@ def _find_start(
     return filled[place], filled[place].last_line + 1, notes
 
 
-def _find_named_row(rows: Sequence[Cells], wanted: Sequence[str]) -> int | None:
+def find_named_row(rows: Sequence[Cells], wanted: Sequence[str]) -> int | None:
+    """Return the first of the top rows that has all wanted names."""
     names = {_normalize(name) for name in wanted}
     top = enumerate(rows[:MAX_TITLE_ROWS] if names else ())
     return next((n for n, row in top if names <= {_normalize(cell) for cell in row}), None)
@@ -513,8 +541,8 @@ def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
     return note_lines(SKIPPED_AS_EMPTY, lines)
 
 
-def _joined_rows(source: CsvText, records: Sequence[Record]) -> list[str]:
-    joined = source.joined_rows(records)
+def note_joined(joined: Sequence[Record]) -> list[str]:
+    """Return a warning about the records that `CsvText.joined_rows` has found."""
     if not joined:
         return []
     spans = join_some([f"{record.line} to {record.last_line}" for record in joined], ", ")
@@ -585,56 +613,62 @@ def _normalize(name: str) -> str:
     return unicodedata.normalize("NFC", " ".join(visible.split()).casefold())
 
 
-def without_totals(
-    rows: Sequence[NumberedRow],
-    read: Readings,
-    text_columns: Collection[int] = (),
-    classes: Collection[str] = (),
-) -> tuple[list[NumberedRow], tuple[str, ...]]:
-    """Remove the rows that are labelled as totals and add up.
+def find_totals(
+    rows: Sequence[Cells],
+    lines: Sequence[int],
+    candidates: Iterable[int],
+    text_columns: Collection[int],
+    classes: Collection[str],
+) -> tuple[set[int], list[str]]:
+    """Find the candidate rows that are labelled as totals and add up.
 
     Returns:
-        The remaining rows, and a warning for each row with such a label.
+        Their indices, and a warning for each row with such a label.
     """
-    samples: list[NumberedRow] = []
-    notes, group_start, num_doubts = [], 0, 0
+    totals, notes, group_start = set[int](), list[str](), 0
     class_names = {name.strip().casefold() for name in classes}
-    for number, row in rows:
-        place, label = next(
-            ((n, cell.strip()) for n, cell in enumerate(row) if cell.strip()), (0, "")
-        )
-        may_be_label = place not in text_columns and len(label) <= MAX_LABEL_CHARS
+    for index in filter(None, candidates):  # The first row has nothing to add up.
+        row = rows[index]
+        place, label = next(((n, c.strip()) for n, c in enumerate(row) if c.strip()), (0, ""))
+        if place in text_columns or not names_total(label, class_names):
+            continue
+        is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(rows[0]) > 1
         if (
-            may_be_label
-            and len(samples) > 0
-            and num_doubts < MAX_DOUBTS
-            and _LABEL.fullmatch(label)
-            and label.casefold() not in class_names
+            is_bare
+            or _adds_up(row, rows, np.arange(group_start, index))
+            or (totals and _adds_up(row, rows, np.delete(np.arange(index), [*totals])))
         ):
-            is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(samples[0][1]) > 1
-            if is_bare or any(_adds_up(row, samples[at:], read) for at in (group_start, 0)):
-                notes.append(f"Line {number} ({label!r}){SKIPPED_AS_TOTAL}")
-                group_start = len(samples)
-                continue
-            notes.append(f"Line {number} ({label!r}) is read as a sample, as it is not a total.")
-            num_doubts += 1
-        samples.append((number, row))
-    return samples, tuple(notes)
+            totals.add(index)
+            group_start = index + 1
+        verdict = SKIPPED_AS_TOTAL if index in totals else READ_AS_SAMPLE
+        notes.append(f"Line {lines[index]} ({label!r}){verdict}")
+        if len(notes) - len(totals) == MAX_DOUBTS:
+            break
+    return totals, notes
 
 
-def _adds_up(row: Sequence[str], above: Sequence[NumberedRow], read: Readings) -> bool:
+def names_total(label: str, class_names: Collection[str]) -> bool:
+    """Check whether a cell is a word such as "Total", and is not the name of a class."""
+    is_word = len(label) <= MAX_LABEL_CHARS and bool(_LABEL.fullmatch(label))
+    return is_word and label.casefold() not in class_names
+
+
+def _adds_up(row: Cells, rows: Sequence[Cells], above: NDArray[np.int64]) -> bool:
     """Check whether most nonzero numbers of a row are sums, means or counts of their columns."""
-    matches = [
-        _is_total(read(cell), [read(each[place]) for _, each in above if place < len(each)])
-        for place, cell in enumerate(row)
-        if any(read(cell))
-    ]
+
+    def numbers(place: int) -> Sequence[Numbers]:
+        if isinstance(rows, ColumnRows):
+            return [each[above] for each in rows.columns[place].readings]
+        return Column([rows[n][place] for n in above.tolist() if place < len(rows[n])]).readings
+
+    stated = enumerate(map(readings, row))
+    matches = [_is_total(total, numbers(place)) for place, total in stated if any(total)]
     return 2 * sum(matches) > len(matches)
 
 
-def _is_total(stated: Sequence[float | None], column: Sequence[Sequence[float | None]]) -> bool:
-    for way, total in enumerate(stated):
-        values = [value for each in column if (value := each[way]) is not None]
+def _is_total(stated: Sequence[float | None], column: Sequence[Numbers]) -> bool:
+    for total, numbers in zip(stated, column, strict=True):
+        values = numbers[~np.isnan(numbers)].tolist()
         if total is not None and values:
             rounding = 0.5001 * 10.0 ** -len(f"{total:f}".rstrip("0").partition(".")[2])
             wanted = (sum(values), sum(values) / len(values), len(values))

@@ -19,7 +19,7 @@ from coterie.data.image_folder import (
     check_images,
     class_numbers,
     find_splits,
-    hold_out,
+    hold_out_distinct,
     list_labelled,
     note_doubtful,
 )
@@ -34,7 +34,9 @@ FINE_TUNING_ADAMW = "coterie.tasks.optimizers:fine_tuning_adamw"
 FINAL_RATE = 0.05  # the learning rate of the last epoch, relative to the first
 
 
-def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], list[str]]:
+def image_job(
+    folder: Path, model: str, root: Path, validation: Path | None = None
+) -> tuple[dict[str, Any], list[str]]:
     """Return the keys of a job in the folder `root`, and lines that describe it.
 
     `model` is "" for a small network, the name of a pretrained model, or `module:function`.
@@ -43,20 +45,22 @@ def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], lis
         JobError: If the folder has no classes, an image is damaged, or the model is unknown.
     """
     train_folder, test_folder, notes = find_splits(folder)
+    test_folder = validation or test_folder
     warn(folder, notes)
     train = _list_and_warn(train_folder)
     classes = _classes_of(train, train_folder)
-    task: dict[str, Any] = {"kind": "images", "train": _relative(train_folder, root)}
+    task: dict[str, Any] = {"kind": "images", "train": relative_path(train_folder, root)}
     if test_folder is None:
         task["holdout"] = min(HOLDOUT, float(f"{MAX_HELD_OUT / len(train):.1g}"))
-        train, test = hold_out(train, task["holdout"])
+        task["split"] = "distinct"
+        train, test = hold_out_distinct(train, task["holdout"])
     else:
-        task["test"], test = _relative(test_folder, root), _list_and_warn(test_folder)
+        task["test"], test = relative_path(test_folder, root), _list_and_warn(test_folder)
         class_numbers(test, classes, test_folder)
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
-    warn(folder, note_doubtful([*train, *test], facts))
+    warn(folder, note_doubtful([*train, *test], facts, is_distinct=test_folder is None))
     task |= {"classes": classes, **_fit(facts), **model_keys, "jitter": 0.1, "flip": False}
     [(label, num_largest)] = Counter(image.label for image in test).most_common(1)
     lines = [
@@ -85,7 +89,7 @@ def _classes_of(images: Sequence[LabelledImage], folder: Path) -> list[str]:
     return classes
 
 
-def _relative(path: Path, root: Path) -> str:
+def relative_path(path: Path, root: Path) -> str:
     """Return a path as a job in `root` names it. An absolute path outside it stays absolute."""
     place = path.resolve() if path.name in ("", "..") else path.parent.resolve() / path.name
     relative = Path(os.path.relpath(place, root.resolve()))
@@ -105,7 +109,7 @@ def _choose_model(
     # Batch normalisation tolerates steps that would destroy the features of a transformer.
     is_tolerant = any(isinstance(layer, BatchNorm) for layer in layers)
     rates = {"lr": 5e-4, "head_lr": 5e-3} if is_tolerant else {"lr": 2e-5, "head_lr": 1e-3}
-    name = _relative(Path(model), root) if Path(model).is_dir() else source
+    name = relative_path(Path(model), root) if Path(model).is_dir() else source
     adamw = {"call": FINE_TUNING_ADAMW, "with": rates}
     return {"pretrained": name, **pretrained_input(source)}, adamw
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,6 +13,7 @@ from coterie.cli.models.model_options import ModelOptions, Source, warn_if_newer
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
+from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
@@ -23,7 +25,8 @@ InputFiles = Annotated[
     list[Path] | None,
     typer.Argument(
         metavar="FILE",
-        help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
+        help="The inputs: .npy, .npz, .csv, .xlsx, .parquet, .json, .jsonl or .txt files, "
+        "which may be compressed, a dataset on the Hub, images, "
         "or a folder of images. Defaults to ten samples of the run's test set.",
     ),
 ]
@@ -39,11 +42,18 @@ IdColumn = Annotated[
 ]
 
 
-@expand_options(ModelOptions)
+@dataclass(frozen=True)
+class PredictOptions(ModelOptions):
+    probabilities: Annotated[
+        bool, typer.Option("--probabilities", help="Add the probability of every class.")
+    ] = False
+
+
+@expand_options(PredictOptions)
 def predict(
     source: Source,
     files: InputFiles = None,
-    options: ModelOptions = ModelOptions(),
+    options: PredictOptions = PredictOptions(),
     out: Annotated[
         Path | None,
         typer.Option(
@@ -86,19 +96,27 @@ def predict(
             write_output(None, [*as_csv(answers)])
 
 
+def _input_paths(names: list[Path]) -> list[Path]:
+    from coterie.data.images import list_images
+    from coterie.data.sources import files_of
+
+    images = [image for name in names if name.is_dir() for image in list_images(name)[0]]
+    return [*images, *(file.path for name in names for file in files_of(name))]
+
+
 def _predict(
     source: str,
     files: list[Path],
-    options: ModelOptions,
+    options: PredictOptions,
     out: Path | None,
     runs: Path,
     is_table: bool,
     id_column: str,
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
-    from coterie.data.images import list_images
     from coterie.serving.inputs.input_forms import read_files
     from coterie.serving.loading.source import Source as ModelSource
+    from coterie.serving.outputs.chat_predictions import predict_chats
     from coterie.serving.outputs.predictions import (
         predict_files,
         predict_test_samples,
@@ -106,20 +124,39 @@ def _predict(
     )
 
     outputs = [out] if out is not None else []
-    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [p])]
-    check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
+    found = ModelSource.find(source, runs)
+    check_outputs(outputs, [*_input_paths(files), found.path])
     with recording_reads() as read:
         model = options.open_model(source, runs)
         if is_table:  # A table has no fixed columns for the embeddings of tokens.
             model = getattr(model, "pooled", None) or model
-        if id_column:
+        if options.probabilities and not getattr(model, "logits", None):
+            raise JobError(f"{model.name} does not predict classes. Remove --probabilities.")
+        fields = getattr(found.spec, "chat_options", DEFAULT_OPTIONS)
+        if responses := predict_chats(model, files, fields, id_column):
+            answers = responses
+        elif id_column:
             answers = predict_with_ids(model, files, id_column)
         elif files:
             answers = predict_files(model, *read_files(files, model), files[0])
         else:
             answers = list(predict_test_samples(model, source, runs))
     check_outputs(outputs, read)
+    if options.probabilities:
+        _add_probabilities(model, answers, id_column)
     return model, answers
+
+
+def _add_probabilities(model: OpenedModel, predictions: list[Prediction], id_column: str) -> None:
+    from coterie.serving.outputs.class_predictions import (
+        PROBABILITIES,
+        PROBABILITY,
+        add_probabilities,
+    )
+
+    if id_column == PROBABILITIES or id_column.startswith(f"{PROBABILITY}_"):
+        raise JobError(f"The name {id_column} is reserved for probabilities. Rename the ID column.")
+    add_probabilities(predictions, model.class_names, getattr(model, "logits", frozenset()))
 
 
 OutPath = Annotated[

@@ -9,20 +9,41 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 
-TABLE_SUFFIXES = (".csv", ".tsv", ".parquet")
-UNSUPPORTED_SUFFIXES = (".xlsx", ".xls", ".ods", ".gz")  # These are never job files.
+if TYPE_CHECKING:
+    from coterie.data.sources import DataSource
+
+TABLE_SUFFIXES = (
+    ".csv",
+    ".tsv",
+    ".parquet",
+    ".xlsx",
+    ".jsonl",
+    ".gz",
+    ".bz2",
+    ".xz",
+    ".zst",
+    ".zip",
+)
+UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
+TABLE_OPTIONS = ("label", "ignore", "objective", "date_order", "split_by_time", "split_by_group")
 
 
 class Objective(StrEnum):
     CLASSIFICATION = "classification"
     REGRESSION = "regression"
+
+
+class DateOrder(StrEnum):
+    DMY = "dmy"
+    MDY = "mdy"
+    YMD = "ymd"
 
 
 @dataclass(frozen=True)
@@ -44,47 +65,101 @@ class DataOptions:
             "and a few distinct whole numbers are classes.",
         ),
     ] = None
+    date_order: Annotated[
+        DateOrder | None,
+        typer.Option(
+            metavar="ORDER",
+            help="The order of day, month and year in a table's ambiguous dates: `dmy`, `mdy` or "
+            "`ymd`.",
+        ),
+    ] = None
     model: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="The model to train on a folder of images: the Hub ID or folder of a transformers "
-            "or timm model, or your own `module:function`. The default is a small network.",
+            help="The Hub ID or folder of a model to fine-tune: an encoder such as BERT for the "
+            "texts of a table, or a transformers or timm model for images. For images, it can also "
+            "be your own `module:function`. The default is a small network.",
+        ),
+    ] = ""
+    validation: Annotated[
+        str,
+        typer.Option(
+            metavar="DATA",
+            help="A table or a folder of images to evaluate on, instead of a part of the data.",
+        ),
+    ] = ""
+    split_by_time: Annotated[
+        str,
+        typer.Option(
+            metavar="COLUMN", help="Hold out the latest rows, by this column of dates or numbers."
+        ),
+    ] = ""
+    split_by_group: Annotated[
+        str,
+        typer.Option(
+            metavar="COLUMN",
+            help="Hold out whole groups of rows, such as patients, that this column names.",
         ),
     ] = ""
 
-    def is_data(self, path: Path) -> bool:
-        """Check whether a path names data. Raise JobError for an option that does not apply."""
+    def is_data(self, source: DataSource) -> bool:
+        """Check whether the arguments name data. Raise JobError for an option that does not fit."""
+        from coterie.config.data_names import is_on_hub, split_part
+
+        found = {
+            name: is_on_hub(name) or self._is_data(Path(split_part(name)[0]))
+            for name in source.names
+        }
+        others = [name for name, is_data in found.items() if not is_data or os.path.isdir(name)]
+        if others and len(source.names) > 1:
+            raise JobError(
+                f"Only tables can be combined, and {others[0]} is not one. Name one job file, one "
+                "folder of images, or several tables."
+            )
+        return all(found.values())
+
+    def _is_data(self, path: Path) -> bool:
         is_yaml = path.suffix.lower() in (".yaml", ".yml")
         # A job file may have any name, so a .txt file is a table only if a label is named.
         has_table_name = path.suffix.lower() in (*TABLE_SUFFIXES, *UNSUPPORTED_SUFFIXES)
         is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
-        for name in () if is_table else ("label", "ignore", "objective"):
+        for name in () if is_table else TABLE_OPTIONS:
             if getattr(self, name):
                 raise JobError(
-                    f"--{name} applies only to tables, and {path} is not one. Remove it."
+                    f"--{name.replace('_', '-')} applies only to tables, and {path} is not one. "
+                    "Remove it."
                 )
-        if self.model and not path.is_dir():
+        if self.model and not is_table and not path.is_dir():
             raise JobError(
-                f"--model applies only to a folder of images, and {path} is not one. Check the "
-                "path, or remove the option."
+                f"--model applies only to a table or a folder of images, and {path} is neither. "
+                "Check the path, or remove the option."
             )
+        if self.validation and not is_table and not path.is_dir():
+            raise JobError(f"--validation applies only to data. Name the file in {path} instead.")
         return is_table or path.is_dir()
 
-    def job_values(self, data: Path, root: Path) -> tuple[dict[str, Any], list[str]]:
+    def job_values(self, data: DataSource, root: Path) -> tuple[dict[str, Any], list[str]]:
         """Return the keys of a job in the folder `root` for this data, and lines to show."""
         if data.is_dir():
             from coterie.launch.image_job import image_job
 
-            return image_job(data, self.model, root)
-        from coterie.launch.table_job import table_job
+            return image_job(
+                data.path, self.model, root, Path(self.validation) if self.validation else None
+            )
+        from coterie.launch.held_out import HeldOutOptions
+        from coterie.launch.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
-        return table_job(data, root, self.label, self.ignore or (), is_classification)
+        schema = SchemaOptions(self.date_order and self.date_order.value, self.model)
+        held_out = HeldOutOptions(self.validation, self.split_by_time, self.split_by_group)
+        return table_job(
+            data, root, self.label, self.ignore or (), is_classification, schema, held_out
+        )
 
 
 def write_data_job(
-    data: Path, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
+    data: DataSource, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
 ) -> Path:
     """Write a job file for the data into the working directory, and return its path."""
     values, lines = options.job_values(data, Path())
@@ -112,11 +187,14 @@ def write_numbered_job(values: dict[str, Any], overrides: Sequence[str]) -> Path
     return path
 
 
-def job_name(data: Path) -> str:
+def job_name(data: Path | DataSource) -> str:
     """Return a valid run name that resembles the name of a file or folder.
 
     >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
     ('My-people-2', 'model')
     """
-    stem = data.resolve().name if data.is_dir() else data.stem
+    from coterie.data.sources import DataSource
+
+    source = DataSource.of(data)
+    stem = source.path.resolve().name if source.is_dir() else source.stem
     return re.sub(r"[^A-Za-z0-9_]+", "-", stem).strip("-_")[:56] or "model"

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import typer
 
@@ -33,7 +33,6 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
     exit_with_summary,
-    newest_run,
     parse_overrides,
     reject_option,
 )
@@ -53,9 +52,7 @@ if TYPE_CHECKING:
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
 UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
 
-ResumeOption = Annotated[
-    bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
-]
+ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this job.")]
 ResumeFromOption = Annotated[
     Path | None,
     typer.Option(
@@ -232,10 +229,11 @@ class TrainOptions(RestartOptions, LearnOptions, DataOptions):
 
 @expand_options(TrainOptions)
 def train(
-    path: Annotated[
-        Path,
+    paths: Annotated[
+        list[Path],
         typer.Argument(
-            metavar="JOB.yaml|DATA", help="A job file, or the data to write a job file for."
+            metavar="JOB.yaml|DATA",
+            help="A job file, or the data to write a job file for. Several tables are combined.",
         ),
     ],
     options: TrainOptions,
@@ -245,9 +243,9 @@ def train(
 ) -> None:
     """Train a model from a job file or from data.
 
-    For a CSV or Parquet table, or a folder with a subfolder of images for each class, the command
-    first writes a job file that you can edit. Ctrl-C saves a checkpoint and prints the command that
-    resumes the run. A second Ctrl-C exits without saving.
+    For a table in CSV, Excel, Parquet or JSON files or on the Hub, or a folder with a subfolder of
+    images for each class, the command first writes a job file that you can edit. Ctrl-C saves a
+    checkpoint and prints the command that resumes the run. A second Ctrl-C exits without saving.
 
         coterie train people.csv --label income
         coterie train photos/ --model microsoft/resnet-50
@@ -257,29 +255,53 @@ def train(
     """
     with command_output(as_json) as write_output, ExitStack() as stack:
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
-        stack.enter_context(fork_server_for_file(path, overrides))
+        stack.enter_context(fork_server_for_file(path := paths[0], overrides))
         from coterie.config.job import load_job
+        from coterie.data.sources import DataSource
 
-        if options.is_data(path):
+        if options.is_data(data := DataSource.of(paths)):
             if options.resume or options.resume_from or options.continues:
                 raise JobError(
-                    f"A run is resumed from its job file, not from {path}. Name the job file that "
+                    f"A run is resumed from its job file, not from {data}. Name the job file that "
                     "the first command wrote, as in: coterie train NAME.yaml --resume"
                 )
-            path, overrides = write_data_job(path, options, overrides, write_output), []
+            from coterie.data.kept_tables import keeping_tables
+
+            stack.enter_context(keeping_tables())
+            path, overrides = write_data_job(data, options, overrides, write_output), []
         job = options.with_keys(load_job(path, overrides))
         job = options.with_invitation(job, options.changed_keys)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
 
-def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
-    """Return the run folder or checkpoint to resume from, or None for a new run."""
-    if resume and resume_from is not None:
+class ResumeOptions(Protocol):
+    @property
+    def resume(self) -> bool: ...
+
+    @property
+    def resume_from(self) -> Path | None: ...
+
+
+def choose_run(
+    job: Job,
+    file: Path,
+    runs: Path,
+    options: ResumeOptions,
+    write_output: WriteOutput,
+    is_generated: bool = False,
+) -> tuple[Job, Path | None]:
+    """Return the job to launch, and the path to resume from, which is None for a new run."""
+    from coterie.runs.folder.job_runs import JobRuns
+
+    if options.resume and options.resume_from is not None:
         raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
-    return newest_run(name, runs) if resume else resume_from
+    own = JobRuns(job, file, runs, is_generated)
+    path = own.to_resume() if options.resume else options.resume_from
+    if isinstance(options, RestartOptions):
+        path = options.resume_or_exit(own, path, write_output)
+    return own.recorded(path), path
 
 
 def run_job(
@@ -425,7 +447,7 @@ def run(
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
         job = options.with_invitation(job, overrides)
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
@@ -517,8 +539,7 @@ def up(
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
         job = options.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
-        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
 
@@ -589,8 +610,7 @@ def federate(
     """
     with command_output(as_json) as write_output:
         job = options.with_keys(_load_job(path, options))
-        resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        resume = options.resume_or_exit(job, runs, resume, write_output)
+        job, resume = choose_run(job, path, runs, options, write_output)
         from coterie.launch.federate import launch_federation
 
         with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:

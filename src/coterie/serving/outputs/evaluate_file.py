@@ -14,16 +14,18 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from coterie.config.chat_options import ChatOptions
 from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.arrays import as_objects
+from coterie.data.column_cells import is_blank, lacks_label
 from coterie.data.csv_table import CsvTable
 from coterie.data.datasets import class_number
 from coterie.data.image_folder import class_numbers, list_labelled
 from coterie.data.sample_files import reading, warn
-from coterie.data.table_encoding import is_blank, lacks_label
+from coterie.data.sources import DataSource, files_of
 from coterie.errors import JobError
 from coterie.llm.chat_examples import tokenize_file
 from coterie.llm.loss import mean_loss
@@ -51,15 +53,18 @@ REGRESSION_LOSSES = (
 BINARY_LOSSES = ("binary_cross_entropy_with_logits", "BCEWithLogitsLoss")
 
 
-def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[str, Any]) -> Scores:
+def evaluate_file(
+    trained: TrainedModel, path: Path | DataSource, label: str, use: Mapping[str, Any]
+) -> Scores:
     """Score a model on labelled data. `label` names a table's column, or is "" for the default.
 
     Raises:
         JobError: If the data does not fit the model, or its outputs are neither classes nor one
             number.
     """
-    with reading(path):
-        path.stat()
+    for file in files_of(path):
+        with reading(file):
+            file.path.stat()
     _warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
         if label or use.keys() - {"tokenizer"}:
@@ -73,13 +78,15 @@ def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[st
     if not isinstance(model, TorchModel) or len(model.outputs) != 1:
         raise _not_comparable(model.name)
     if isinstance(spec := trained.source.spec, TableSpec):
-        return _evaluate_table(model, spec.model_copy(update={"label": label or spec.label}), path)
+        return _evaluate_table(
+            model, spec.model_copy(update={"label": label or spec.label}), path, trained.source.root
+        )
     loss = _loss_name(trained)
     classes = _classes_of(model, loss)
     if path.is_dir():
         if label:
             raise JobError("The labels of images are the names of their folders. Remove --label.")
-        outputs_SK, labels_S = _predict_images(model, path, classes)
+        outputs_SK, labels_S = _predict_images(model, DataSource.of(path).path, classes)
     else:
         federation = getattr(trained.source.job, "federation", None)
         label = label or (federation.label if federation else DEFAULT_LABEL)
@@ -89,18 +96,22 @@ def evaluate_file(trained: TrainedModel, path: Path, label: str, use: Mapping[st
     return _score(outputs_SK, labels_S, classes, bool(is_binary or model.logits))
 
 
-def _warn_if_trained_on(trained: TrainedModel, path: Path) -> None:
+def _warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
     train = getattr(trained.source.spec, "train", None)
-    if isinstance(train, str) and Path(trained.source.root, train).resolve() == path.resolve():
+    own = DataSource.of(train if isinstance(train, str | list) else [], trained.source.root)
+    if DataSource.of(path).overlaps(own):
         warn(path, ["The model was trained on this data, so it will score worse on new data."])
 
 
-def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None) -> Scores:
+def _evaluate_conversations(
+    trained: TrainedModel, path: Path | DataSource, name: str | None
+) -> Scores:
     """Compute the loss on the tokens that training would learn from."""
     tokenizer, spec = find_tokenizer(trained, name), trained.source.spec
     limits = [max_tokens(trained.module, tokenizer)]
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
-    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)))
+    options = getattr(spec, "chat_options", ChatOptions(data_version=1))
+    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options)
     warn(path, notes)
     loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
     if not math.isfinite(loss):
@@ -109,11 +120,15 @@ def _evaluate_conversations(trained: TrainedModel, path: Path, name: str | None)
     return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
 
 
-def _evaluate_table(model: TorchModel, spec: TableSpec, path: Path) -> Scores:
+def _evaluate_table(
+    model: TorchModel, spec: TableSpec, path: Path | DataSource, root: str
+) -> Scores:
     """Score the run of a table task, on rows that are read as its own test data is."""
     if spec.label in spec.column_names:
         raise JobError(f"{spec.label} is an input of the model. Name another column with --label.")
-    rows = read_dataset(path, spec, is_training=False, remedy="Correct it, or remove its row.")
+    rows = read_dataset(
+        path, spec, is_training=False, remedy="Correct it, or remove its row.", root=root
+    )
     (inputs, labels_S), device = rows.tensors, device_of(model.module)
     with torch.inference_mode():
         batches = torch.split(inputs, SCORE_BATCH_SIZE)
@@ -171,7 +186,7 @@ def _predict_images(
 
 
 def _predict_rows(
-    model: TorchModel, path: Path, label: str, classes: Sequence[str]
+    model: TorchModel, path: Path | DataSource, label: str, classes: Sequence[str]
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the outputs and the labels of the rows that have a label."""
     if model.inputs[0].content == "image":
@@ -203,7 +218,9 @@ def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) 
     return np.array([indices[cell] for cell in cells.values()])
 
 
-def _outputs(model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path) -> NDArray[Any]:
+def _outputs(
+    model: TorchModel, inputs: Arrays, files: Sequence[str], path: Path | DataSource
+) -> NDArray[Any]:
     predictions = predict_files(model, inputs, files, path)
     return np.array([each[model.outputs[0].name] for each in predictions]).reshape(
         len(predictions), -1

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import importlib
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -14,25 +12,30 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from coterie.config.installed import require_package
+from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable
 from coterie.data.records import read_records
 from coterie.data.sample_files import reading, warn
+from coterie.data.sources import Data, DataSource
 from coterie.data.table_encoding import (
-    choose_held_out,
     encode_labelled,
     known_values,
+    labelled_rows,
     unknown_categories,
 )
+from coterie.data.table_split import LabelledRows, Split
+from coterie.data.text_tokens import pretrained_tokenizer
 from coterie.errors import JobError
+from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.datasets.samples import built
+from coterie.tasks.optimizers import IS_HEAD
 from coterie.tasks.sharing.loading import LoadedData, load_data
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.tabular import accuracy, balanced_accuracy, negative_rmse, r2
+from coterie.tasks.table_features import TableFeatures, load_encoder
+from coterie.tasks.tabular import METRICS
 
-METRICS = {metric.__name__: metric for metric in (accuracy, balanced_accuracy, r2, negative_rmse)}
 REMEDY = "Correct the file, or add the value to the job file."
 
 
@@ -64,10 +67,17 @@ def _digest(dataset: object) -> str:
     return total.hexdigest()
 
 
-def build_model(spec: TableSpec, root: str) -> nn.Module:
-    """Create the model of a table task."""
-    sizes = sum(column.num_features for column in spec.columns), len(spec.classes or [0])
+def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Module:
+    """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
+    encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
+    features = TableFeatures(spec.inputs, encoder, bool(spec.classes))
+    sizes = features.num_features, len(spec.classes or [0])
     network = built("model", functools.partial(instantiate, spec.model, root, *sizes))
+    for parameter in (*features.bags.parameters(), *network.parameters()) if encoder else ():
+        vars(parameter)[IS_HEAD] = True
+    if is_compact(spec.inputs):
+        layers = network if type(network) is nn.Sequential else [network]
+        network = nn.Sequential(features, *layers)
     return network if spec.classes else Rescaled(network, spec.label_mean, spec.label_std)
 
 
@@ -75,11 +85,10 @@ def _standardised_mse(predictions: Tensor, targets: Tensor, std: float) -> Tenso
     return F.mse_loss(predictions / std, targets / std)
 
 
-def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> Supervised:
+def table_task(
+    name: str, spec: TableSpec, root: str, train: Any, test: Any, baseline: str = ""
+) -> Supervised:
     """Build the task on datasets that are already encoded."""
-    require_package("sklearn", "a table task", "tables")
-    # Importing it in the first evaluation would stall every agent, and distort the measured speed.
-    importlib.import_module("sklearn.metrics")
     mse = functools.partial(_standardised_mse, std=spec.label_std)
     return EncodedTableTask(
         name,
@@ -87,7 +96,7 @@ def table_task(name: str, spec: TableSpec, root: str, train: Any, test: Any) -> 
         train,
         test,
         F.cross_entropy if spec.classes else mse,
-        metrics={metric: METRICS[metric] for metric in spec.scores},
+        metrics={metric: METRICS[metric] for metric in (*spec.scores, baseline) if metric},
     )
 
 
@@ -99,44 +108,78 @@ def load_table_task(name: str, spec: TableSpec, root: str) -> Supervised:
         return LoadedData(datasets, {"digest": _digest(datasets[0])})
 
     data = load_data(f"{spec.train} for {name}", read)
-    task = table_task(name, spec, root, *data.datasets)
+    train, test = data.datasets
+    task = table_task(
+        name, spec, root, train, test, TRIVIAL_ACCURACY if spec.classes else TRIVIAL_RMSE
+    )
     vars(task)["examples_digest"] = data.summary["digest"]  # The rows may be on another machine.
     return task
 
 
 def read_datasets(spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     """Return the training set and the test set."""
-    path = Path(root, spec.train)
-    train = read_dataset(path, spec)
+    path = DataSource.of(spec.train, root)
+    if spec.test is None:
+        return _read_and_split(path, spec, root)
+    train = read_dataset(path, spec, root=root)
     if spec.test == spec.train:
         return train, train
-    if spec.test is not None:
-        return train, read_dataset(Path(root, spec.test), spec, is_training=False)
+    return train, read_dataset(DataSource.of(spec.test, root), spec, is_training=False, root=root)
+
+
+def _read_and_split(path: Data, spec: TableSpec, root: str) -> tuple[TensorDataset, TensorDataset]:
     with reading(path):
-        is_test = torch.from_numpy(choose_held_out(train.tensors[1].numpy(), spec.holdout))
-    return _named(spec, *train[~is_test]), _named(spec, *train[is_test])
+        table = _read_table(path, spec, spec.split_column)
+    rows = _encode(path, table, spec, root)
+    split = Split(spec.split, spec.split_column, spec.split_date_order, spec.holdout)
+    with reading(path):
+        labelled = LabelledRows(
+            table, spec.column_names, labelled_rows(table, spec), rows.tensors[1].numpy()
+        )
+        is_test = torch.from_numpy(labelled.held_out(split))
+    del table, labelled  # The cells would add to the peak memory while the rows are copied.
+    return _named(spec, *rows[~is_test]), _named(spec, *rows[is_test])
+
+
+def _read_table(path: Data, spec: TableSpec, extra: str | None = None) -> CsvTable:
+    names = dict.fromkeys([*spec.column_names, spec.label, extra or spec.label])
+    return read_records(path, [*names], known_values(spec.inputs, spec.classes))
 
 
 def read_dataset(
-    path: Path,
+    path: Data,
     spec: TableSpec,
     is_training: bool = True,
     read: Callable[[], CsvTable] | None = None,
     remedy: str = REMEDY,
+    root: str = ".",
 ) -> TensorDataset:
     """Read a labelled file. An undeclared category is an error only in training data.
 
     A federated guest passes `read`, which translates its names and values, and its own `remedy`.
     """
-    names, known = [*spec.column_names, spec.label], known_values(spec.columns, spec.classes)
     with reading(path):
-        table = read() if read else read_records(path, names, known)
+        table = read() if read else _read_table(path, spec)
+    is_new_data = read is not None or not is_training  # The bins were chosen without it.
+    return _encode(path, table, spec, root, is_training, is_new_data, remedy)
+
+
+def _encode(
+    path: Data,
+    table: CsvTable,
+    spec: TableSpec,
+    root: str,
+    is_training: bool = True,
+    is_new_data: bool = False,
+    remedy: str = REMEDY,
+) -> TensorDataset:
+    tokenize = pretrained_tokenizer(spec.pretrained, root)
+    with reading(path):
         warn(path, table.notes)
-        unknown = unknown_categories(table, spec.columns)
+        unknown = unknown_categories(table, spec.inputs)
         if unknown and is_training:
             raise JobError(f"{unknown[0]} {remedy}")
-        is_new_data = read is not None or not is_training  # The bins were chosen without it.
-        inputs, targets, notes = encode_labelled(table, spec, remedy, checks_range=is_new_data)
+        inputs, targets, notes = encode_labelled(table, spec, remedy, is_new_data, tokenize)
     warn(path, [*unknown, *notes])
     return _named(spec, torch.from_numpy(inputs), torch.from_numpy(targets))
 
