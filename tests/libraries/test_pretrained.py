@@ -21,6 +21,7 @@ from coterie.data.pretrained import model_files
 from coterie.data.pretrained.received_models import received_model
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
+from coterie.llm.chat_examples import tokenize_file
 from coterie.llm.model import adapter_weights
 from coterie.llm.size import model_size
 from coterie.model_split import Shard
@@ -238,6 +239,42 @@ def test_other_kinds_of_adapters_take_effect(kind, options, saves_embeddings):
         weight.data.add_(0.1 * torch.randn_like(weight))
     model.save_pretrained("tuned", save_embedding_layers=saves_embeddings)
     load("tuned", model)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("kind", ["PromptTuning", "PromptEncoder", "PrefixTuning"])
+def test_virtual_tokens_do_not_shift_the_labels_of_an_evaluation(kind):
+    config = getattr(peft, f"{kind}Config")(task_type="CAUSAL_LM", num_virtual_tokens=3)
+    model = save_adapter(save_base(), config)
+    write(Path(), {"text": "Seven eggs"})
+    (example,), _ = tokenize_file(Path("chats.jsonl"), byte_tokenizer(None), 64)
+    tokens, labels = (torch.tensor(example[key])[None] for key in ("input_ids", "labels"))
+    labels[0, 0] = -100  # PEFT would predict the first token from the virtual ones.
+    found = re.search(r"test_loss\s+(\S+)", command("evaluate", "tuned", "chats.jsonl"))[1]
+    assert float(found) == pytest.approx(model(tokens, labels=labels).loss.item(), abs=1e-3)
+
+
+def test_an_adapter_beside_its_model_is_merged_as_the_error_advises():
+    expected = save_adapter(save_base())
+    shutil.copytree("base", "both")
+    shutil.copytree("tuned", "both", dirs_exist_ok=True)
+    with pytest.raises(JobError, match="into a folder of their own"):
+        command("export", "both", "--to=huggingface", "--merge")
+    command("export", "tuned", "--to=huggingface", "--merge")
+    load("tuned-merged", expected)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("modules", [["q_proj"], ["embed_tokens"]])
+def test_an_adapter_with_added_tokens_names_the_size_that_its_base_model_needs(modules):
+    base = save_base()
+    base.resize_token_embeddings(size := base.config.vocab_size + 2, mean_resizing=False)
+    expected = save_adapter(base, peft.LoraConfig(target_modules=modules, init_lora_weights=False))
+    with pytest.raises(JobError, match=rf"resize_token_embeddings\({size}\)"):
+        coterie.load("tuned")
+    (base := save_base()).resize_token_embeddings(size, mean_resizing=False)
+    base.save_pretrained("base")
+    load("tuned", expected)
 
 
 @pytest.mark.parametrize("pattern", [r"experts\.1\.", r"experts\.1\.up", "embed_tokens|lm_head"])

@@ -59,7 +59,8 @@ def mean_loss(
 def _label_logits(model: nn.Module, row: MicroBatch, device: torch.device) -> Tensor:
     """Return the logits that predict labels, and skip the output layer elsewhere if possible."""
     arguments = row_arguments(row.tokens_T.to(device), row.lengths)
-    positions_L = row.positions_L.to(device)
+    # Positions count from the end, because prompt tuning puts virtual tokens before the row.
+    positions_L = row.positions_L.to(device) - len(row.tokens_T)
     if "logits_to_keep" in inspect.signature(base_model(model).forward).parameters:
         logits: Tensor = model(**arguments, logits_to_keep=positions_L).logits[0]
         return logits

@@ -35,15 +35,34 @@ def load_adapter_folder(folder: Path) -> nn.Module:
             "can be opened. Use the run that trained it, or merge it into its base model."
         )
     # Whole layers that were trained would be rounded to the precision of the base model.
-    dtype = "auto" if all("lora_" in name for name in _stored_names(folder)) else torch.float32
-    return apply_adapter(load_model(base_folder(folder), dtype=dtype), folder)
+    dtype = "auto" if all("lora_" in name for name in _stored_shapes(folder)) else torch.float32
+    base = load_model(base_folder(folder), dtype=dtype)
+    _check_vocabulary(base, folder)
+    return apply_adapter(base, folder)
+
+
+def _check_vocabulary(base: Any, folder: Path) -> None:
+    """Refuse an adapter that was trained with resized embeddings."""
+    shapes = _stored_shapes(folder)
+    num_tokens = getattr(base.config, "vocab_size", None)
+    for name, layer in base.named_modules():
+        if not isinstance(layer, nn.Embedding) or layer.num_embeddings != num_tokens:
+            continue
+        prefix = f"base_model.model.{name}"
+        shape = shapes.get(f"{prefix}.weight") or shapes.get(f"{prefix}.base_layer.weight")
+        if shape and shape[0] != num_tokens and shape[1:] == [layer.embedding_dim]:
+            raise JobError(
+                f"The adapter {folder} has embeddings for {shape[0]} tokens, but its base model "
+                f"has {num_tokens}. Save the base model after resize_token_embeddings({shape[0]}), "
+                f"and set base_model_name_or_path in {ADAPTER_FILE} to that folder."
+            )
 
 
 def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     """Add a stored adapter to a model, or raise JobError if a weight is missing or left over."""
     import peft
 
-    stored = _stored_names(folder)
+    stored = set(_stored_shapes(folder))
     try:
         # PEFT calls functions of transformers that are deprecated, which users cannot change.
         with warnings.catch_warnings(action="ignore", category=FutureWarning):
@@ -94,10 +113,10 @@ def _read_config(folder: Path) -> dict[str, Any]:
         ) from error
 
 
-def _stored_names(folder: Path) -> set[str]:
+def _stored_shapes(folder: Path) -> dict[str, list[int]]:
     try:
         with safe_open(folder / ADAPTER_WEIGHTS_FILE, framework="pt") as file:
-            return set(file.keys())
+            return {name: file.get_slice(name).get_shape() for name in set(file.keys())}
     except (SafetensorError, OSError) as error:
         raise JobError(
             f"The adapter {folder} has no valid {ADAPTER_WEIGHTS_FILE}, and pickled weights are "

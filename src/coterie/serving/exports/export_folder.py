@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
 from coterie.llm.export.folder import (
     check_reopened,
@@ -52,6 +53,11 @@ def export_folder(
             "safetensors."
         )
     check_same_kind(folder, is_adapter=is_adapted(module) and not merge)
+    if merge and not is_adapted(module) and (trained.source.path / ADAPTER_FILE).is_file():
+        raise JobError(
+            f"{trained.source.path} holds both a model and an adapter. Move the adapter_* files "
+            "into a folder of their own, and export that folder with --merge."
+        )
     if merge:
         module = merge_adapter(module)
     if isinstance(trained.source.spec, LanguageModelSpec) and not is_adapted(module):
