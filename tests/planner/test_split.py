@@ -61,6 +61,11 @@ def test_faster_agents_get_more_blocks():
     assert counts["m0"] > counts["m1"] > counts["m2"]
 
 
+def test_the_reasons_say_when_a_plan_has_fewer_stages_than_requested():
+    assert "was given" in plan_split(MODEL, LORA, machines(16, 16), 2).reasons[1]
+    assert "too few agents for the 3" in plan_split(MODEL, LORA, machines(16, 16), 3).reasons[1]
+
+
 def test_the_missing_memory_is_what_it_takes_to_fit():
     with pytest.raises(NotEnoughMemory, match="GB of memory is missing") as raised:
         plan_split(MODEL, LORA, machines(2, 2))

@@ -70,6 +70,7 @@ def plan_split(
         JobError: If the model has too few blocks for `num_stages`.
     """
     _check_num_stages(size, num_stages)
+    num_requested = num_stages
     num_stages = num_stages and min(num_stages, len(machines))
     search = _Search(size, work)
     plans = list(search.plans(machines, num_stages, previous))
@@ -84,7 +85,7 @@ def plan_split(
         if fits and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s:
             return previous
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
-    reasons = explain_split(best, plans, whole_bytes, machines, bool(num_stages))
+    reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
     return replace(best, reasons=reasons)
 
 

@@ -23,12 +23,14 @@ def explain_split(
     plans: Sequence[SplitPlan],
     whole_bytes: float,
     machines: Sequence[StageMachine],
-    is_forced: bool,
+    num_requested: int | None,
 ) -> tuple[str, ...]:
     """Return the sentences that say why `best` was chosen among `plans`."""
     unused = {machine.name: machine for machine in machines}
     reasons = [f"The plan is {describe_layout(best)}, with a predicted {_speed(best)}."]
-    if is_forced:
+    if num_requested and num_requested > len(machines):
+        reasons.append(f"There are too few agents for the {num_requested} requested stages.")
+    elif num_requested:
         reasons.append("The number of stages was given.")
     elif all(len(plan.pipelines[0]) > 1 for plan in plans):
         needed = format_size(whole_bytes, "GB")
