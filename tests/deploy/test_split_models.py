@@ -83,6 +83,21 @@ def test_stages_plan_with_the_memory_that_they_request(tmp_path, monkeypatch, op
     assert container_of(objects["Job/run-coordinator"])["args"][2:4] == ["--wait", "2"]
 
 
+@pytest.mark.parametrize(
+    ("path", "is_outside"),
+    [("/home/a.jsonl", True), ("../a.jsonl", True), ("/data/a.jsonl", False), ("a.jsonl", False)],
+)
+def test_the_instructions_name_what_a_language_model_needs(tmp_path, path, is_outside):
+    job = tmp_path / "job.yaml"
+    task = f"{{kind: language_model, model: a/b, train: {path}}}"
+    rest = "optimizer: {call: 'torch.optim:SGD'}\nbatch: 8\nuntil: {steps: 1}"
+    job.write_text(f"name: run\ntask: {task}\n{rest}")
+    manifests_of(job, tmp_path / "out", "--code=image", "--memory=1Gi")
+    text = (tmp_path / "out/README.md").read_text()
+    assert "EXTRAS=llm" in text
+    assert (f"`task.train` names {path}" in text) == is_outside
+
+
 def test_kuberay_keeps_a_worker_for_each_stage(tmp_path):
     objects = manifests_of(write_job(tmp_path), tmp_path / "out", "--using=kuberay", "--memory=1Gi")
     (workers,) = objects["RayJob/run"]["spec"]["rayClusterSpec"]["workerGroupSpecs"]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import posixpath
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from coterie.config.language_model import LanguageModelSpec
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes.conventions import EXISTING
 from coterie.deploy.kubernetes.image import BuildContext, containerfile
@@ -160,6 +162,8 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
         f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
         "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
     )
+    if isinstance(training.job.task, LanguageModelSpec):
+        yield from _language_model_facts(training.job.task)
     if training.job.federation is None:
         return
     if training.address:
@@ -175,6 +179,23 @@ def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
             f"model on port {at.HTTP_PORT} with the token in the Secret "
             f"{settings.name}-edge-GUEST."
         )
+
+
+def _language_model_facts(spec: LanguageModelSpec) -> Iterator[str]:
+    yield (
+        "Packages: Coterie's default image cannot train language models. Build it with "
+        "the build argument EXTRAS=llm,dashboard."
+    )
+    for key in ("model", "train", "validation"):
+        if not isinstance(path := getattr(spec, key), str):
+            continue
+        in_pod = posixpath.normpath(posixpath.join(at.CODE, path))
+        if not f"{in_pod}/".startswith((f"{at.CODE}/", f"{at.DATA}/")):
+            yield (
+                f"Warning: `task.{key}` names {path}, which is neither copied into the pods nor "
+                "mounted. Unless your image has it, move it into the job's folder and use a "
+                f"relative path, or mount it below {at.DATA} with --data."
+            )
 
 
 def _training_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
