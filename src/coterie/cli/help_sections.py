@@ -71,7 +71,7 @@ OPTION_SECTIONS = {
         **_LARGE,
         "Security": "token-file tls-cert tls-key",
         "Limits": "max-batch max-body-mb max-wait-s",
-        "Other machines": "listen ship engine ray-address",
+        "Other machines": "listen ship keys engine ray-address",
     },
     "plan": {
         EVERYDAY: "cluster measure serve budget epsilon set",

@@ -87,4 +87,11 @@ def test_a_generated_job_resumes_with_a_higher_limit():
     assert longer.to_resume() == folder
     assert longer.recorded(folder).job_files == ["../t.yaml", "../t-3.yaml"]
     with pytest.raises(JobError, match="belongs to another job"):
-        runs_of(write("t-4.yaml", lr=0.7), is_generated=True).to_resume()
+        runs_of(write("t-4.yaml"), "seed=7", is_generated=True).to_resume()
+
+
+@either_release
+def test_a_copy_with_a_higher_limit_resumes_as_in_earlier_releases(is_recorded):
+    folder = start(write("t.yaml", lr=0.5), is_recorded=is_recorded)
+    assert runs_of(write("longer.yaml", lr=0.5, epochs=9)).to_resume() == folder
+    assert runs_of(write("t-2.yaml"), is_generated=True).to_resume() == folder

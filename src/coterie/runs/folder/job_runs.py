@@ -21,6 +21,8 @@ FINETUNE_KEYS = (
     *("task.model", "task.lora", "optimizer", "seed"),
     *("task.train", "task.validation", "task.columns", "task.keep"),
 )
+COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
+PINNED_KEYS = (".revision.", ".space_version.")  # A run fills these in.
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
 
@@ -35,7 +37,7 @@ class JobRuns:
 
     def to_resume(self) -> Path:
         """Return the job's run, or raise JobError if it has none."""
-        if found := self._own_run():
+        if found := self._own_run() or self._equivalent_run():
             return found
         if self._stored:
             raise JobError(
@@ -100,6 +102,15 @@ class JobRuns:
         saved = [folder for folder in named if (folder / "checkpoints").exists()]
         return min(reversed(named if saved else [*own]), key=rank, default=None)
 
+    def _equivalent_run(self) -> Path | None:
+        """Return the newest run that trains the same, for a copied job that has none of its own."""
+        # A resume keeps the checkpoint's learning rate, so `finetune` need not repeat --lr.
+        keys = [*{*FINETUNE_KEYS} - {"optimizer"}] if self.is_generated else COPIED_KEYS
+        for folder, stored in reversed(self._stored.items()):
+            if stored and stored.name == self.job.name and not _distance(stored, self.job, keys):
+                return folder
+        return None
+
     def _is_own(self, stored: Job | None) -> bool:
         if stored is None:
             return True
@@ -139,7 +150,8 @@ def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
     """Count the values below these dotted keys in which two jobs differ."""
     ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
     starts = tuple(f"{key}." for key in keys)
-    return sum(ours.get(key) != theirs.get(key) for key in ours | theirs if key.startswith(starts))
+    compared = (k for k in ours | theirs if k.startswith(starts) and not k.endswith(PINNED_KEYS))
+    return sum(ours.get(key) != theirs.get(key) for key in compared)
 
 
 def _flatten(value: Any, prefix: str = "") -> dict[str, Any]:
