@@ -64,7 +64,6 @@ def run_side(side: str, table: Path) -> Row:
 
 
 def measure(table: Path, num_rows: int, num_rounds: int) -> Iterator[Row]:
-    write_table(table, num_rows)
     size = {"rows": num_rows, "file_mb": round(table.stat().st_size / 1e6)}
     run_side("pandas", table)  # This fills the page cache for both sides.
     for number in range(num_rounds):
@@ -78,11 +77,16 @@ def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--table", type=Path, help="a CSV file with the label y, to use instead")
     args = parser.parse_args()
     results = Results(args, [])
     if not args.show:
         with TemporaryDirectory() as folder:
-            results.add(measure(Path(folder, "rows.csv"), args.rows, args.rounds))
+            if (table := args.table) is None:
+                write_table(table := Path(folder, "rows.csv"), args.rows)
+            with table.open("rb") as file:
+                num_rows = sum(1 for _ in file) - 1
+            results.add(measure(table.resolve(), num_rows, args.rounds))
     print_table("Until the first step", results.measured, "rows file_mb side")
 
 

@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.arrow_cells import iso_seconds
 from coterie.data.column import Column
 from coterie.data.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
 from coterie.data.csv_table import CsvTable
@@ -25,6 +26,8 @@ def read_dates(
     table: CsvTable, name: str, order: str | None = None, is_utc: bool = False
 ) -> NDArray[np.float64]:
     """Return seconds since 1970 with NaN for missing values, or raise JobError for a wrong cell."""
+    if (seconds := iso_seconds(table.cells(name))) is not None:
+        return seconds
     wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order else ''}2024-01-31"
     return _read(table, name, lambda cell: parse_date(cell, order, is_utc), wanted)
 
@@ -62,6 +65,8 @@ def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dic
     first = (cell for cell in sample[:NUM_QUICK_CELLS] if not _PLAIN_NUMBER.fullmatch(cell))
     if not any(_is_date(cell) or parse_time(cell) is not None for cell in first):
         return None
+    if iso_seconds(cells) is not None:
+        return {"type": "date"}
     if _all_parse(cells, parse_time):  # A single 25:10 shows that these are durations.
         return {"type": "time"}
     if all(len(cell.strip()) <= 8 and cell.replace("-", "", 1).isdecimal() for cell in sample):

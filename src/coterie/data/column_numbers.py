@@ -13,8 +13,9 @@ from functools import partial
 
 import numpy as np
 
+from coterie.data.arrow_cells import bare_amounts
 from coterie.data.cell_numbers import is_number
-from coterie.data.column import Numbers
+from coterie.data.column import Column, Numbers
 from coterie.data.column_cells import is_blank, locate
 from coterie.data.csv_table import CsvTable
 from coterie.errors import JobError
@@ -72,8 +73,10 @@ def _without_unit(cell: str, unit: str) -> str:
 
 
 def _without_units(table: CsvTable, units: Mapping[str, str | None]) -> CsvTable:
-    strip = {name: partial(_without_unit, unit=unit) for name, unit in units.items() if unit}
-    return table.with_cells({name: table.cells(name).replaced(strip[name]) for name in strip})
+    def strip(cells: Column, unit: str) -> Column:
+        return bare_amounts(cells, unit) or cells.replaced(partial(_without_unit, unit=unit))
+
+    return table.with_cells({n: strip(table.cells(n), unit) for n, unit in units.items() if unit})
 
 
 def numbers_with_gaps(

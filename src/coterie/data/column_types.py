@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from coterie.data.arrow_cells import bare_amounts
 from coterie.data.column import Column
 from coterie.data.column_cells import (
     MAX_WRONG_SHARE,
@@ -87,6 +88,8 @@ def _find_unit(
     if not len(rows):
         return ""
     may_be_classes = is_label and not wants_number and len(cells.distinct[0]) <= FEW_VALUES
+    if not may_be_classes and (common := _common_unit(cells)):
+        return common
     is_absent = lacks_label if may_be_classes else is_blank
     others = count_cells(cells if len(rows) == len(cells) else cells.take(rows))
     words = {cell: num for cell, num in others.items() if not is_absent(cell)}
@@ -106,6 +109,14 @@ def _find_unit(
     if words and sum(words.values()) < num_numbers:
         _report_words(table, name, words, num_numbers, is_label, notes)
     return unit if num_numbers and not words else None
+
+
+def _common_unit(cells: Column) -> str | None:
+    """Return the unit of a large column in which every cell is a plain amount or empty."""
+    unit = unit_of(next(iter(sample_cells(cells)), ""))
+    if unit is None or (bare := bare_amounts(cells, unit)) is None:
+        return None
+    return None if any(bare.take(np.flatnonzero(~bare.is_number))) else unit
 
 
 def _report_units(name: str, examples: list[str], is_label: bool, notes: list[str]) -> None:

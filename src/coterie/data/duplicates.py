@@ -58,7 +58,7 @@ def first_equal(columns: Sequence[Column], rows_S: NDArray[Any]) -> NDArray[np.i
     # Numbers are cheap to hash, and usually leave few rows for which the texts matter.
     for num, cells in enumerate(sorted(columns, key=lambda each: not is_number(each[0])), start=1):
         hashes = combine([hashes, hash_cells(cells, rows_S[places])])
-        if num % 3 == 0:
+        if num % 3 == 0 or not is_number(cells[0]):
             _, groups, sizes = np.unique(hashes, return_inverse=True, return_counts=True)
             places, hashes = places[sizes[groups] > 1], hashes[sizes[groups] > 1]
             if not len(places):
