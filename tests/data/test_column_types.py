@@ -7,9 +7,9 @@ import torch
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.config.table_spec import TableSpec
-from coterie.data.csv_table import CsvTable
+from coterie.data.csv_table import CsvTable, parse_csv
 from coterie.data.dates import parse_date
-from coterie.data.table_encoding import encode, encode_labelled, read_values
+from coterie.data.table_encoding import encode, encode_labelled, known_values, read_values
 from coterie.data.table_fitting import fit_table
 from coterie.errors import JobError
 from coterie.tasks.table_features import TableFeatures
@@ -126,3 +126,10 @@ def test_codes_expand_to_the_features_of_a_job_without_types(kind, keys):
     cells, expand = [-1, 0, 1, 2, 4.5, 99, ""], TableFeatures([ColumnSpec(name="x", **keys)])
     found = expand(torch.from_numpy(codes(cells, type=kind, **keys)))
     np.testing.assert_allclose(found, codes(cells, **keys), atol=1e-6)
+
+
+@pytest.mark.parametrize(("kind", "num_rows"), [("text", 2), ("category", 1)])
+def test_a_sentence_is_not_taken_for_a_total(kind, num_rows):
+    known = known_values([ColumnSpec(name="x", type=kind)])
+    text = "x,y\nhello,1\nI see what you mean,1\nGrand average,1\n"
+    assert len(parse_csv(text, ["x", "y"], classes=known).rows) == num_rows

@@ -52,6 +52,7 @@ _LABEL = re.compile(
     re.IGNORECASE,
 )
 MAX_LABEL_CHARS = 60
+ANY_SENTENCE = "\0"  # Among known values, this stands for all sentences. No cell can contain it.
 # After this many labelled rows that are not totals, the label is an ordinary value.
 MAX_DOUBTS = 10
 
@@ -650,6 +651,9 @@ def find_totals(
 def names_total(label: str, class_names: Collection[str]) -> bool:
     """Check whether a cell is a word such as "Total", and is not the name of a class."""
     is_word = len(label) <= MAX_LABEL_CHARS and bool(_LABEL.fullmatch(label))
+    if is_word and ANY_SENTENCE in class_names:
+        # "New York Total" labels a subtotal, but "what you mean" is a text.
+        is_word = len(label.split()) <= (4 if "total" in label.casefold() else 2)
     return is_word and label.casefold() not in class_names
 
 

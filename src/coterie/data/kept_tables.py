@@ -17,7 +17,13 @@ from pathlib import Path
 import numpy as np
 
 from coterie.data.column import ArrowColumn, Column, ColumnRows, as_arrow
-from coterie.data.csv_table import READ_AS_SAMPLE, SKIPPED_AS_TOTAL, CsvTable, names_total
+from coterie.data.csv_table import (
+    ANY_SENTENCE,
+    READ_AS_SAMPLE,
+    SKIPPED_AS_TOTAL,
+    CsvTable,
+    names_total,
+)
 from coterie.data.joined_tables import FileLines
 from coterie.data.sources import Data, files_of
 
@@ -73,7 +79,7 @@ def kept_table(data: Data, names: Sequence[str], known: Collection[str]) -> CsvT
         return None
     lines, notes = by_file.get("") or FileLines(by_file), tuple(index.pop("notes"))
     has_totals = any(note.endswith((SKIPPED_AS_TOTAL, READ_AS_SAMPLE)) for note in notes)
-    if has_totals and any(names_total(value.strip(), ()) for value in known):
+    if has_totals and any(v == ANY_SENTENCE or names_total(v.strip(), ()) for v in known):
         return None  # The job's categories may change which rows are totals.
     return CsvTable(tuple(names), ColumnRows(columns, len(lines)), lines, notes, **index)
 

@@ -27,7 +27,7 @@ from coterie.data.column_cells import (
 )
 from coterie.data.column_dates import read_dates, read_times
 from coterie.data.column_numbers import Notation, numbers_with_gaps, read_numbers
-from coterie.data.csv_table import CsvTable, is_number, note_lines, readings
+from coterie.data.csv_table import ANY_SENTENCE, CsvTable, is_number, note_lines, readings
 from coterie.data.dates import as_years
 from coterie.data.table_codes import encode_compact
 from coterie.data.text_tokens import Tokenize
@@ -65,9 +65,11 @@ def input_specs(columns: Iterable[ColumnSpec]) -> tuple[TensorSpec, ...]:
     )
 
 
-def known_values(columns: Iterable[ColumnSpec], classes: Sequence[str] | None = None) -> list[str]:
-    """Return all declared categories and classes."""
-    return [*(name for column in columns for name in column.categories or ()), *(classes or ())]
+def known_values(columns: Sequence[ColumnSpec], classes: Sequence[str] | None = None) -> list[str]:
+    """Return the values that never mark a row as a total: categories, classes and sentences."""
+    categories = [name for column in columns for name in column.categories or ()]
+    has_text = any(column.kind == "text" for column in columns)
+    return [*categories, *(classes or ()), *([ANY_SENTENCE] if has_text else [])]
 
 
 def read_values(
