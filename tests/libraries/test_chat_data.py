@@ -170,3 +170,13 @@ def test_predict_reads_the_forms_of_finetune(tmp_path, num_beams):
     expected = predict("base", "texts.jsonl", "--id=id")
     assert predict("base", "chats.jsonl", "--id=id") == expected
     assert len({each["output"] for each in expected}) > 1
+
+
+def test_a_new_run_of_a_handwritten_job_skips_bad_responses(tmp_path):
+    write(tmp_path, *({"prompt": f"{n}", "completion": "a", "label": n < 4} for n in range(20)))
+    task = {"kind": "language_model", "model": "base", "train": "chats.jsonl", "validation": 0}
+    job = {"name": "own", "task": task, "optimizer": "torch.optim:SGD", "batch": 2, "agents": 1}
+    (tmp_path / "own.yaml").write_text(json.dumps({**job, "until": {"epochs": 1}}))
+    for options, num_steps in (("", 2), ("--resume --epochs 2", 4)):
+        result = CliRunner().invoke(app, f"train own.yaml --json {options}")
+        assert json.loads(result.stdout)["steps"] == num_steps

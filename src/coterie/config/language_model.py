@@ -69,9 +69,10 @@ class LanguageModelSpec(JobSection):
     """The conditions that a response must meet to be trained on, such as `rating>=4`."""
     ignore: list[Name] = Field(default_factory=list)
     """The fields that have no meaning for training, such as a `label` that names a topic."""
-    data_version: Literal[1, 2] = 1
-    """With 2, which `coterie finetune` writes, responses that are marked as bad are skipped, and
-    duplicates stay on one side of the validation split. With 1, marks only cause a warning."""
+    data_version: Literal[1, 2] | None = None
+    """With 2, responses that are marked as bad are skipped, and duplicates stay on one side of the
+    validation split. With 1, marks only cause a warning. A new run uses 2 by default, and a resumed
+    run keeps its version."""
     max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
     """The number of tokens after which an example is truncated. The model's context also limits
     it."""
@@ -101,7 +102,8 @@ class LanguageModelSpec(JobSection):
     @property
     def chat_options(self) -> ChatOptions:
         """The keys that say how records are read."""
-        return ChatOptions(self.columns, self.keep, self.ignore, self.data_version)
+        version = self.data_version or 1  # Only the runs of earlier releases have none.
+        return ChatOptions(self.columns, self.keep, self.ignore, version)
 
     @property
     def scores(self) -> tuple[str, ...]:

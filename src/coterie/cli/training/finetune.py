@@ -308,7 +308,7 @@ def _data_version(options: FinetuneOptions, runs: Path, job: Job) -> int:
         path = own.to_resume() if options.resume else options.resume_from
         for folder in (path, *path.resolve().parents[:2]) if path else ():
             if (folder / "job.yaml").is_file():
-                return getattr(load_job(folder / "job.yaml").task, "data_version", DATA_VERSION)
+                return getattr(load_job(folder / "job.yaml").task, "data_version", None) or 1
     return DATA_VERSION
 
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from coterie.config.chat_options import DATA_VERSION
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download_file
 from coterie.data.pretrained.received_models import read_origin, received_model
@@ -80,7 +81,7 @@ def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
 def pinned(
     spec: LanguageModelSpec, root: str | Path, resumed: Mapping[str, Any] | None = None
 ) -> LanguageModelSpec:
-    """Return the section with an exact `revision`. `resumed` is the section of a checkpoint."""
+    """Return the section with an exact `revision` and `data_version`, or those of `resumed`."""
     is_pinned = bool(PINNED.fullmatch(spec.revision or ""))
     if resumed and resumed.get("kind") == spec.kind:
         before = LanguageModelSpec.model_validate(resumed)
@@ -89,17 +90,19 @@ def pinned(
                 f"This run was trained on the revision {before.revision} of its base model. Remove "
                 "`task.revision`, or start a new run."
             )
-        if spec.data_version != before.data_version:
+        data_version = before.chat_options.data_version
+        if spec.data_version not in (None, data_version):
             raise JobError(
                 "`task.data_version` cannot change when a run resumes, because it decides which "
-                f"records are held out. Set it to {before.data_version}, or start a new run."
+                f"records are held out. Set it to {data_version}, or start a new run."
             )
         if spec.lora and before.lora and spec.lora.effective_alpha != before.lora.effective_alpha:
             raise JobError(
                 "The rank and alpha of `task.lora` cannot change when a run resumes. Restore them, "
                 "or start a new run."
             )
-        return spec.model_copy(update={"revision": before.revision})
+        return spec.model_copy(update={"revision": before.revision, "data_version": data_version})
+    spec = spec.model_copy(update={"data_version": spec.data_version or DATA_VERSION})
     if is_pinned:
         return spec
     name, revision = locate(spec, root, with_weights=True)

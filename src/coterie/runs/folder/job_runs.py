@@ -22,7 +22,7 @@ FINETUNE_KEYS = (
     *("task.train", "task.validation", "task.columns", "task.keep"),
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
-PINNED_KEYS = (".revision.", ".space_version.")  # A run fills these in.
+PINNED_KEYS = (".revision.", ".space_version.", ".data_version.")  # A run fills these in.
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
 
