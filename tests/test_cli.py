@@ -146,7 +146,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "finetune": [
             *("model", "data", *LEARN, "--steps", "--lora", "--full", "--batch", "--lr"),
-            *("--max-length", "--validation", "--stages", "--bits"),
+            *("--max-length", "--validation", "--columns", "--keep", "--ignore"),
+            *("--stages", "--bits"),
             *("--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),
         ],
@@ -190,7 +191,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--port", "--host", "--name", "--token-file", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
-            *("--invite", "--listen", "--ship", "--engine", "--ray-address", "--wait"),
+            *("--invite", "--listen", "--keys", "--ship", "--engine", "--ray-address", "--wait"),
             *("--dashboard", "--runs", "--json"),
         ],
         "plan": [
