@@ -24,19 +24,16 @@ from coterie.data.pretrained.whole_model import load_model
 from coterie.data.table_codes import Code, codes_of, num_tokens
 from coterie.errors import JobError
 
-# Both keep a network from memorising rows by their rare words. Dropping many words works best for
-# classifying texts, but it would bias a regression.
-STRONG_DROPOUT = {"dropout": 0.4, "noise_std": 0.0}
-ADDED_NOISE = {"dropout": 0.1, "noise_std": 0.4}
+WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.
 
 
 class HashedBag(nn.Module):
     """Sums the embeddings of hashed tokens, and divides by the square root of their number."""
 
-    def __init__(self, num_buckets: int, width: int, dropout: float, noise_std: float) -> None:
+    def __init__(self, num_buckets: int, width: int) -> None:
         super().__init__()
         self.embedding = nn.Embedding(num_buckets, width)
-        self.dropout, self.noise_std = nn.Dropout(dropout), noise_std
+        self.dropout = nn.Dropout(WORD_DROPOUT)
         nn.init.zeros_(self.embedding.weight)  # A bucket that is never trained adds no noise.
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
@@ -44,8 +41,8 @@ class HashedBag(nn.Module):
         mask_BT = (tokens_BT >= 0).to(vectors_BTE.dtype)
         weights_BT: Tensor = self.dropout(mask_BT) / mask_BT.sum(1, True).clamp(min=1).sqrt()
         total_BE = (weights_BT[:, None] @ vectors_BTE)[:, 0]
-        if self.training and self.noise_std:
-            return total_BE + self.noise_std * torch.randn_like(total_BE)
+        if self.training:
+            return total_BE + NOISE_STD * torch.randn_like(total_BE)
         return total_BE
 
 
@@ -57,9 +54,7 @@ class TableFeatures(nn.Module):
     [[1.0, 0.25, 0.0], [0.5, 0.0, 1.0]]
     """
 
-    def __init__(
-        self, columns: Sequence[ColumnSpec], encoder: Any = None, has_classes: bool = False
-    ) -> None:
+    def __init__(self, columns: Sequence[ColumnSpec], encoder: Any = None) -> None:
         super().__init__()
         codes = [code for column in columns for code in codes_of(column)]
         rules = [(place, *rule) for place, code in enumerate(codes) for rule in _rules(code)]
@@ -67,19 +62,14 @@ class TableFeatures(nn.Module):
         self.rules = torch.tensor(rules, device="cpu").reshape(-1, 4).T.contiguous()
         self.encoder, self.bags, self.num_features = encoder, nn.ModuleDict(), len(rules)
         self.spans: list[tuple[int, int]] = []
-        start, regularizer = (
-            len(codes),
-            STRONG_DROPOUT if has_classes and not codes else ADDED_NOISE,
-        )
+        start = len(codes)
         for column in filter(num_tokens, columns):
             if encoder is not None and column.kind == "text":
                 _check_length(column, encoder)
                 self.num_features += encoder.config.hidden_size
             else:
                 width = column.width or DEFAULT_WIDTH
-                self.bags[str(len(self.spans))] = HashedBag(
-                    column.num_buckets, width, **regularizer
-                )
+                self.bags[str(len(self.spans))] = HashedBag(column.num_buckets, width)
                 self.num_features += width
             self.spans.append((start, start := start + num_tokens(column)))
 

@@ -70,7 +70,7 @@ def _digest(dataset: object) -> str:
 def build_model(spec: TableSpec, root: str, is_pretrained: bool = True) -> nn.Module:
     """Create the model of a table task. Without `is_pretrained`, no weights are downloaded."""
     encoder = load_encoder(spec.pretrained, root, is_pretrained) if spec.pretrained else None
-    features = TableFeatures(spec.inputs, encoder, bool(spec.classes))
+    features = TableFeatures(spec.inputs, encoder)
     sizes = features.num_features, len(spec.classes or [0])
     network = built("model", functools.partial(instantiate, spec.model, root, *sizes))
     for parameter in (*features.bags.parameters(), *network.parameters()) if encoder else ():
