@@ -5,9 +5,7 @@ Every record becomes a `Chat`, is reported in a note, or causes an error that na
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +15,6 @@ from coterie.data.data_file import DataFile
 from coterie.data.sources import files_of, reading
 from coterie.errors import JobError
 from coterie.llm.chat_forms import (
-    CALL_ROLES,
     COLUMN_NAMES,
     CONTEXTS,
     CONVERSATIONS,
@@ -26,14 +23,20 @@ from coterie.llm.chat_forms import (
     NAME_COLUMNS,
     PROMPTS,
     RESPONSES,
-    SHAREGPT_ROLES,
     SYSTEM_PROMPTS,
     are_messages,
     field_name,
-    is_filled,
     leaves,
 )
 from coterie.llm.chat_marks import IN_MESSAGE, Marks
+from coterie.llm.chat_messages import (
+    as_tool,
+    fields_of,
+    from_json,
+    messages_in_cell,
+    parse_messages,
+    take,
+)
 from coterie.llm.chat_records import Records, read_records
 from coterie.llm.chat_template import Message, Tools, check_messages, check_text
 from coterie.runs.log.event_text import join_some
@@ -104,7 +107,7 @@ def parse_prompts(
     place: str, record: object, options: ChatOptions
 ) -> Iterator[tuple[Chat, dict[str, Any]]]:
     """Yield the chats of a record without their final responses, and the unused fields."""
-    for fields in _instances(_fields(record)):
+    for fields in _instances(fields_of(record)):
         for name in options.ignore:
             fields.pop(field_name(name), None)
         own = {role: name for role, name in options.columns.items() if field_name(name) in fields}
@@ -148,7 +151,7 @@ class _Parser:
         self._problems: dict[str, str] = {}
         for place, record in records:
             try:
-                for fields in _instances(_fields(record)):
+                for fields in _instances(fields_of(record)):
                     self._add(place, fields)
             except JobError as error:
                 self._problems[place] = str(error)
@@ -264,7 +267,7 @@ def _rename(fields: dict[str, Any], columns: Mapping[ColumnRole, str]) -> dict[s
     if "response" in named and "prompt" not in named:  # The conversation leads up to the response.
         earlier = named.pop("messages", None)
         if earlier is None and fields.keys().isdisjoint(PROMPTS):
-            earlier = _take(fields, CONVERSATIONS)[1]
+            earlier = take(fields, CONVERSATIONS)[1]
         if earlier:
             named["prompt"] = earlier
     rivals = [name for role in named for name in COLUMN_NAMES[role]]
@@ -277,20 +280,6 @@ def _rename(fields: dict[str, Any], columns: Mapping[ColumnRole, str]) -> dict[s
     return replaced
 
 
-def _fields(record: object) -> dict[str, Any]:
-    """Return the fields of a record by their lower-case names."""
-    if isinstance(record, list):
-        return {"messages": record}
-    if isinstance(record, str):
-        return {"text": record}
-    if not isinstance(record, Mapping):
-        raise JobError(f"The record is {record!r:.60}. Write it as an object with {KNOWN_FORMS}.")
-    fields = {field_name(name): value for name, value in record.items()}
-    if len(fields) < len(record):
-        raise JobError("Two fields have names that differ only in case or spacing. Rename one.")
-    return fields
-
-
 def _instances(fields: dict[str, Any]) -> list[dict[str, Any]]:
     """Expand Self-Instruct's form, in which an instruction has several inputs and outputs."""
     if "instruction" not in fields or not isinstance(fields.get("instances"), list):
@@ -300,21 +289,12 @@ def _instances(fields: dict[str, Any]) -> list[dict[str, Any]]:
         fields
         | own
         | {f"{name} (outside instances)": fields[name] for name in own if name in fields}
-        for own in map(_fields, instances)
+        for own in map(fields_of, instances)
     ] or [fields]
 
 
-def _take(fields: dict[str, Any], names: Sequence[str]) -> tuple[str, Any]:
-    """Remove all empty fields among `names` and the first filled one, and return the latter."""
-    for name in names:
-        value = fields.pop(name, None)
-        if is_filled(value):
-            return name, value
-    return "", ""
-
-
 def _take_text(fields: dict[str, Any], names: Sequence[str]) -> str:
-    return _as_text(*_take(fields, names))
+    return _as_text(*take(fields, names))
 
 
 def _as_text(name: str, value: object) -> str:
@@ -329,8 +309,8 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
             f"The record has the fields {', '.join(fields) or 'of no known form':.200}, but needs "
             f"{KNOWN_FORMS}. {NAME_COLUMNS}"
         )
-    if conversation := _take(fields, CONVERSATIONS)[1]:
-        messages = _messages(_from_json(conversation, "The conversation"))
+    if conversation := take(fields, CONVERSATIONS)[1]:
+        messages = parse_messages(from_json(conversation, "The conversation"))
     elif names.intersection(PROMPTS) and names.intersection(RESPONSES):
         messages = _take_exchange(fields)
     else:
@@ -339,53 +319,40 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
         return Chat(place, text=_take_text(fields, ["text"]))
     if (system := _take_text(fields, SYSTEM_PROMPTS)) and messages[0].get("content") != system:
         messages.insert(0, {"role": "system", "content": system})
-    tools = _from_json(_take(fields, ["tools"])[1] or [], "The field `tools`")
+    tools = from_json(take(fields, ["tools"])[1] or [], "The field `tools`")
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise JobError("The field `tools` is not a list of objects. Correct it.")
     if options.data_version > 1:  # ShareGPT lists bare functions, unlike the requests of clients.
-        tools = [t if t.keys() & {"type", "function"} else _as_tool(t) for t in tools]
+        tools = [t if t.keys() & {"type", "function"} else as_tool(t) for t in tools]
     return Chat(place, messages, tools or None)
-
-
-def _as_tool(function: Mapping[str, Any]) -> dict[str, Any]:
-    return {"type": "function", "function": function}
 
 
 def _take_exchange(fields: dict[str, Any]) -> list[Any]:
     """Return the messages of a prompt and its response. Each is a text or a list of messages."""
     (prompt_name, prompt), (response_name, response) = (
-        _take(fields, names) for names in (PROMPTS, RESPONSES)
+        take(fields, names) for names in (PROMPTS, RESPONSES)
     )
     if not prompt_name and not response_name:
         return []
     if not prompt_name:
         raise JobError("The record has a response, but its prompt is empty. Add the prompt.")
-    if isinstance(prompt := _messages_in_cell(prompt), list):
-        response = _messages_in_cell(response)
-        earlier = [{**each, "weight": 0} for each in _messages(prompt)]
+    if isinstance(prompt := messages_in_cell(prompt), list):
+        response = messages_in_cell(response)
+        earlier = [{**each, "weight": 0} for each in parse_messages(prompt)]
     else:
         parts = (_as_text(prompt_name, prompt), _take_text(fields, CONTEXTS))
         content = "\n\n".join(part for part in parts if part.strip())
-        earlier = [*_history(_take(fields, ["history"])[1]), {"role": "user", "content": content}]
+        earlier = [*_history(take(fields, ["history"])[1]), {"role": "user", "content": content}]
     if are_messages([response]):
         response = [response]
     if isinstance(response, list):
-        return [*earlier, *_messages(response)]
+        return [*earlier, *parse_messages(response)]
     return [*earlier, {"role": "assistant", "content": _as_text(response_name, response)}]
-
-
-def _messages_in_cell(value: object) -> Any:
-    """Parse a list of messages that is stored as JSON, and return any other value unchanged."""
-    if isinstance(value, str) and value.startswith("["):
-        with suppress(ValueError, RecursionError):
-            if are_messages(parsed := json.loads(value)):
-                return parsed
-    return value
 
 
 def _history(history: object) -> list[dict[str, Any]]:
     """Return the earlier turns of an Alpaca record."""
-    pairs = _from_json(history or [], "The field `history`")
+    pairs = from_json(history or [], "The field `history`")
     if not isinstance(pairs, list) or any(not isinstance(p, list) or len(p) != 2 for p in pairs):
         raise JobError("The field `history` is not a list of [prompt, response] pairs. Correct it.")
     return [
@@ -393,45 +360,3 @@ def _history(history: object) -> list[dict[str, Any]]:
         for pair in pairs
         for role, content in zip(("user", "assistant"), pair, strict=True)
     ]
-
-
-def _messages(conversation: object) -> list[dict[str, Any]]:
-    """Convert ShareGPT's `from` and `value`, and its names of roles."""
-    if not isinstance(conversation, list) or not all(isinstance(m, Mapping) for m in conversation):
-        raise JobError(
-            f"The messages are {conversation!r:.60}. Write them as a list of objects with `role` "
-            "and `content`."
-        )
-    messages: list[dict[str, Any]] = []
-    for message in map(_fields, conversation):
-        role = _take(message, ["role", "from"])[1]
-        role = role.strip().lower() if isinstance(role, str) else role
-        if message.get("content") is None:
-            message["content"] = message.pop("value", None)
-        if message.get("weight") not in (None, 0, 1):
-            raise JobError(f"A message has the weight {message['weight']!r:.20}. Use 0 or 1.")
-        if role in CALL_ROLES:
-            if not (calls := _from_json(message["content"], f"A message with the role `{role}`")):
-                raise JobError(f"A message with the role `{role}` is empty. Add the tool call.")
-            listed = calls if isinstance(calls, list) else [calls]
-            message.update(content="", tool_calls=[*map(_as_call, listed)])
-            role = "assistant"
-        messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
-    return messages
-
-
-def _as_call(call: object) -> object:
-    if not isinstance(call, dict) or "function" in call:
-        return call
-    function = {name: value for name, value in call.items() if name != "id"}
-    if "arguments" not in function and "parameters" in function:  # as Llama writes a call
-        function["arguments"] = function.pop("parameters")
-    return _as_tool(function) | ({"id": call["id"]} if "id" in call else {})
-
-
-def _from_json(value: object, name: str) -> Any:
-    """Parse a list that is stored as JSON in a cell."""
-    try:
-        return json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
-        raise JobError(f"{name} is not valid JSON: {value!r:.60}. Correct it.") from None
