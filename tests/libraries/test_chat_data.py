@@ -14,6 +14,8 @@ from coterie.cli import app
 from coterie.config.chat_options import ChatOptions
 from coterie.config.job import load_job
 from coterie.data.pretrained import model_cache
+from coterie.data.sources import DataSource
+from coterie.errors import JobError
 from coterie.llm import chat_examples, long_text, token_cache
 from coterie.llm.chat_examples import load_examples, tokenize_file
 from tests.libraries.test_chat_examples import (
@@ -180,3 +182,24 @@ def test_a_new_run_of_a_handwritten_job_skips_bad_responses(tmp_path):
     for options, num_steps in (("", 2), ("--resume --epochs 2", 4)):
         result = CliRunner().invoke(app, f"train own.yaml --json {options}")
         assert json.loads(result.stdout)["steps"] == num_steps
+
+
+def test_a_run_reads_its_own_columns_in_other_files(tmp_path):
+    write(tmp_path, *({"ask": text, "reply": "x", "id": 1} for text in "abc"))
+    finetune("--steps=1", "--agents=1", "--name=own", "--columns=prompt=ask,response=reply")
+    write(tmp_path, {"ask": "a", "text": "b"}, name="new.jsonl")
+    done = CliRunner().invoke(app, ["predict", "own", "new.jsonl", "--use=max_tokens=1"])
+    assert "not part of the prompts: text." in done.output
+    done = CliRunner().invoke(app, ["evaluate", "own", "chats.jsonl"])
+    assert "warning: chats.jsonl: These fields" in done.output
+
+
+def test_one_of_several_files_may_have_only_bad_responses(tmp_path):
+    for name, label in (("a.jsonl", False), ("b.jsonl", True)):
+        write(tmp_path, {"prompt": "q", "completion": "a", "label": label}, name=name)
+    examples, [note] = tokenize_file(DataSource.of("?.jsonl"), byte_tokenizer(None), 64)
+    assert len(examples) == 1
+    assert "a.jsonl: Skipped" in note
+    write(tmp_path, {"prompt": "q", "completion": "a", "label": False}, name="b.jsonl")
+    with pytest.raises(JobError, match="marked as bad"):
+        tokenize_file(DataSource.of("?.jsonl"), byte_tokenizer(None), 64)

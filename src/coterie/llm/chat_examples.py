@@ -128,14 +128,18 @@ class _Reader:
     has_conversations: bool = False
 
     def read(self, numbers: range, is_training: bool = False) -> list[Record]:
-        records = []
+        records: list[Record] = []
         for number in numbers:
-            chats, notes = read_chats(path := self.files[number], self.options, is_training)
+            path, is_required = self.files[number], number == numbers[-1] and not records
+            chats, notes = read_chats(path, self.options, is_training, is_required)
+            self.notes += [(number, note) for note in notes]
+            if not chats:
+                continue
             size = sum(map(size_of, chats))
             with reading(path), progress(f"Tokenizing {path}", size) as advance:
                 data = TokenizedFile(chats, self.tokenizer, self.max_length, advance)
             records += data.records
-            self.notes += [(number, note) for note in (*notes, *data.notes())]
+            self.notes += [(number, note) for note in data.notes()]
             self.num_truncated += len(data.truncated)
             self.has_conversations |= any(chat.messages for chat in chats)
         return records

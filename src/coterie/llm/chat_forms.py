@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import ast
+import json
 import math
+import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
@@ -37,11 +41,28 @@ SHAREGPT_ROLES = {
     **dict.fromkeys(("observation", "function_response", "tool_response"), "tool"),
 }
 CALL_ROLES = ("function_call", "tool_call")
+MAX_LITERAL_CHARS = 4_000_000  # Python's parser needs far more memory than the text.
 
 
 def is_filled(value: object) -> bool:
     """Return whether a field has a value. pandas writes NaN for an empty cell."""
     return value not in (None, "", []) and not (isinstance(value, float) and math.isnan(value))
+
+
+def parse_cell(value: object) -> Any:
+    """Parse objects that a cell holds as JSON, or as pandas prints them. Keep any other value."""
+    if not isinstance(value, str) or not (text := value.strip()).startswith(("{", "[")):
+        return value
+    with suppress(ValueError, RecursionError):
+        return json.loads(value)
+    if text.startswith(("{'", "[{'")) and len(value) <= MAX_LITERAL_CHARS:
+        with (
+            suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError),
+            warnings.catch_warnings(action="ignore"),
+        ):
+            # NumPy prints an array without commas.
+            return json.loads(json.dumps(ast.literal_eval(text.replace("}\n {", "}, {"))))
+    return value
 
 
 def leaves(value: object, path: str = "") -> Iterator[tuple[str, Any]]:

@@ -6,16 +6,14 @@ causes a refusal.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
 from coterie.config.chat_options import ChatOptions, Condition
 from coterie.errors import JobError
-from coterie.llm.chat_forms import field_name, is_filled, leaves
+from coterie.llm.chat_forms import field_name, is_filled, leaves, parse_cell
 
 IN_MESSAGE = "messages."
 # The value with which each published flag marks a good response.
@@ -35,6 +33,8 @@ _RATING = re.compile(
     r"|thumbs?(up|down)?|(up|down)?vote|(dis)?liked?|good|bad|(in)?correct(ness)?|wrong|accepted"
     r"|approved|rejected|chosen|preferred|preference|(un)?helpful(ness)?|(un)?desirable|flagged"
     r"|(un)?safe|toxic(ity)?|harmful|kto|weight|mask(ed)?|loss|train(ing|able)?)s?(?![a-z])"
+    # Names are in lower case here, so the words of a name in camel case have no boundaries.
+    r"|feedback|helpful|verdict|approved|thumbs|(up|down)vote|(?<![a-z])(rating|score|reward)"
 )
 
 
@@ -62,7 +62,8 @@ class Marks:
                 raise JobError(
                     f"The field `{path}` belongs to a preference pair, and training on preferences "
                     "is not supported. To imitate only the chosen responses, name their field, as "
-                    "in --columns response=chosen --ignore rejected."
+                    "in --columns response=chosen --ignore rejected. Use messages=chosen if that "
+                    "field holds the whole conversation."
                 )
 
     def allows_record(self, fields: Mapping[str, Any], has_responses: bool) -> bool:
@@ -87,10 +88,7 @@ class Marks:
 
     def _values(self, fields: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, Any]]:
         for path, value in leaves(fields, prefix):
-            found = [(path, value)]
-            if isinstance(value, str) and value.startswith("{"):  # an object in a table's cell
-                with suppress(ValueError):
-                    found = [*leaves(json.loads(value), path)]
+            found = leaves(parse_cell(value), path)
             yield from (each for each in found if not self.is_ignored(each[0]))
 
     def _meets_conditions(self, values: list[tuple[str, Any]], is_message: bool) -> bool:

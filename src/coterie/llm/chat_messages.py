@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from coterie.errors import JobError
@@ -15,6 +14,7 @@ from coterie.llm.chat_forms import (
     are_messages,
     field_name,
     is_filled,
+    parse_cell,
 )
 
 
@@ -62,8 +62,49 @@ def parse_messages(conversation: object) -> list[dict[str, Any]]:
             listed = calls if isinstance(calls, list) else [calls]
             message.update(content="", tool_calls=[*map(_as_call, listed)])
             role = "assistant"
+            if messages and _is_same_turn(messages[-1], message):
+                turn = messages[-1]
+                turn["tool_calls"] = [*(turn.get("tool_calls") or ()), *message["tool_calls"]]
+                continue
         messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
     return messages
+
+
+def _is_same_turn(previous: Mapping[str, Any], call: Mapping[str, Any]) -> bool:
+    """Return whether a call continues a response, which would otherwise end before the call.
+
+    Messages whose other fields differ stay apart, because one of them may be marked as bad.
+    """
+    others = {*previous, *call} - {"role", "content", "tool_calls"}
+    if not call.get("reasoning_content"):
+        others.discard("reasoning_content")
+    return (
+        previous["role"] == "assistant"
+        and isinstance(previous.get("tool_calls") or [], list)
+        and all(previous.get(name) == call.get(name) for name in others)
+    )
+
+
+def merge_repeated_prompt(prompt: list[Any], response: object) -> list[Any] | None:
+    """Return the conversation if the response repeats its prompt, as preference data often does."""
+    if not isinstance(response, list) or not are_messages(response):
+        return None
+    messages = parse_messages(response)
+    asked, whole = (
+        [(each["role"], str(each["content"]).strip()) for each in part]
+        for part in (prompt, messages)
+    )
+    if len(asked) == 1:  # The field may hold either the first or the last request.
+        return messages if whole[0][0] != "assistant" and asked[0] in whole else None
+    return [*prompt, *messages[len(asked) :]] if whole[: len(asked)] == asked else None
+
+
+def decode_arguments(messages: Sequence[Mapping[str, Any]]) -> None:
+    """Parse the arguments of checked tool calls again if they were encoded as JSON twice."""
+    for message in messages:
+        for call in message.get("tool_calls", ()):
+            if isinstance(parsed := parse_cell(call["function"]["arguments"]), dict):
+                call["function"]["arguments"] = parsed
 
 
 def _as_call(call: object) -> object:
@@ -80,17 +121,18 @@ def as_tool(function: Mapping[str, Any]) -> dict[str, Any]:
     return {"type": "function", "function": function}
 
 
-def messages_in_cell(value: object) -> Any:
-    """Parse a list of messages that is stored as JSON, and return any other value unchanged."""
-    if isinstance(value, str) and value.startswith("["):
-        with suppress(ValueError, RecursionError):
-            if are_messages(parsed := json.loads(value)):
-                return parsed
-    return value
+def messages_in_cell(value: object, data_version: int) -> Any:
+    """Parse a list of messages that is stored in a cell, and return any other value unchanged."""
+    if data_version == 1 and isinstance(value, str) and (value[:1] != "[" or value[:3] == "[{'"):
+        return value
+    parsed = parse_cell(value)
+    return parsed if isinstance(parsed, list) and are_messages(parsed) else value
 
 
 def from_json(value: object, name: str) -> Any:
     """Parse a list that is stored as JSON in a cell."""
+    if isinstance(parsed := parse_cell(value), list | dict):
+        return parsed
     try:
         return json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 from coterie.config.text_encoding import parse_text
@@ -38,7 +39,8 @@ def read_records(file: DataFile, forms: Forms) -> tuple[Records, list[str]]:
     parsers: dict[str, Callable[[str, Forms], tuple[Records, list[str]]]] = {
         **dict.fromkeys((".jsonl", ".ndjson"), partial(_json_records, is_lines=True)),
         ".json": _json_records,
-        **dict.fromkeys((".csv", ".tsv", ".xlsx"), _table_records),
+        **dict.fromkeys((".csv", ".tsv"), _table_records),
+        ".xlsx": partial(_table_records, is_sheet=True),
         **dict.fromkeys((".txt", ".md"), _text_records),
     }
     file.path.stat()
@@ -113,7 +115,7 @@ def _find_header(text: str, forms: Forms, num_rows: int) -> list[str]:
     return next(found, [])
 
 
-def _table_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
+def _table_records(text: str, forms: Forms, is_sheet: bool = False) -> tuple[Records, list[str]]:
     if not (wanted := _find_header(text, forms, MAX_TITLE_ROWS)):
         first_line = text.strip().partition("\n")[0]
         needed = KNOWN_FORMS if forms[0] == FORMS[0] else ", ".join(forms[0])
@@ -125,9 +127,14 @@ def _table_records(text: str, forms: Forms) -> tuple[Records, list[str]]:
     names = [name or f"column {number}" for number, name in enumerate(table.names, start=1)]
     if repeated := [name for name in names if names.count(name) > 1]:
         raise JobError(f"The column {repeated[0]} occurs more than once. Rename all but one.")
+    places = [f"line {line}" for line in table.line_numbers]
+    if is_sheet:  # A line break within quotes is part of a cell, and does not start a row.
+        num_quotes = accumulate(line.count('"') for line in text.split("\n"))
+        rows = [*accumulate((1 - num % 2 for num in num_quotes), initial=1)]
+        places = [f"row {rows[line - 1]}" for line in table.line_numbers]
     records = [
-        (f"line {line}", {n: c for n, c in zip(names, row, strict=True) if c or n in table.names})
-        for line, row in zip(table.line_numbers, table.rows, strict=True)
+        (place, {n: c for n, c in zip(names, row, strict=True) if c or n in table.names})
+        for place, row in zip(places, table.rows, strict=True)
     ]
     return records, [*table.notes]
 

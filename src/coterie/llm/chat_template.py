@@ -154,6 +154,8 @@ def _content(content: object, name: str) -> str:
         return check_text(content, f"The content of {name.lower()}")
     if not all(isinstance(part, Mapping) and part.get("type") == "text" for part in content):
         raise JobError(f"{name} has a part that is not of the type `text`. Remove that part.")
+    if not all("text" in part for part in content):
+        raise JobError(f"{name} has a part with no field `text`. Put its text into that field.")
     return "\n".join(check_text(part.get("text"), f"A part of {name.lower()}") for part in content)
 
 

@@ -6,6 +6,7 @@ Every record becomes a `Chat`, is reported in a note, or causes an error that na
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -31,8 +32,10 @@ from coterie.llm.chat_forms import (
 from coterie.llm.chat_marks import IN_MESSAGE, Marks
 from coterie.llm.chat_messages import (
     as_tool,
+    decode_arguments,
     fields_of,
     from_json,
+    merge_repeated_prompt,
     messages_in_cell,
     parse_messages,
     take,
@@ -71,11 +74,15 @@ class Chat:
 
 
 def read_chats(
-    path: Path | DataFile, options: ChatOptions = DEFAULT_OPTIONS, is_training: bool = True
+    path: Path | DataFile,
+    options: ChatOptions = DEFAULT_OPTIONS,
+    is_training: bool = True,
+    is_required: bool = True,
 ) -> tuple[list[Chat], list[str]]:
     """Return the conversations and texts in a file, and warnings about it.
 
-    Only a file for training must have all the fields that the options name.
+    Only a file for training must have all the fields that the options name. Unless the file is
+    required, all of its responses may be marked as bad.
 
     Raises:
         JobError: If the file cannot be read, has a bad record, or has nothing to train on.
@@ -87,7 +94,7 @@ def read_chats(
         while not is_training and (fewer := parser.applicable_options()) != parser.options:
             parser = _Parser(records, fewer)
         parser.check()
-        if not parser.chats:
+        if not parser.chats and (is_required or not parser.excluded):
             raise JobError(
                 "Every response is empty, marked as bad or excluded by --keep. Check the records."
                 if parser.excluded
@@ -107,6 +114,7 @@ def parse_prompts(
     place: str, record: object, options: ChatOptions
 ) -> Iterator[tuple[Chat, dict[str, Any]]]:
     """Yield the chats of a record without their final responses, and the unused fields."""
+    is_ignored = Marks(options).is_ignored
     for fields in _instances(fields_of(record)):
         for name in options.ignore:
             fields.pop(field_name(name), None)
@@ -117,7 +125,11 @@ def parse_prompts(
         if fields.keys() & PROMPTS and fields.keys().isdisjoint((*RESPONSES, *CONVERSATIONS)):
             fields["response"] = ""
         chat = _take_chat(place, fields, options)
-        messages = _checked(chat.messages)
+        kept = [
+            {k: v for k, v in each.items() if k in MESSAGE_FIELDS or not is_ignored(IN_MESSAGE + k)}
+            for each in chat.messages
+        ]
+        messages = _checked(kept, options)
         if messages and messages[-1]["role"] == "assistant":
             messages.pop()
         if not (messages or chat.text.strip()):
@@ -208,7 +220,7 @@ class _Parser:
         if not self.marks.allows_record(fields | replaced, bool(chat.messages)):
             self.excluded.append(place)
             return
-        messages = _checked([self._judged(place, each) for each in chat.messages])
+        messages = _checked([self._judged(place, each) for each in chat.messages], self.options)
         chat = Chat(place, messages, chat.tools, chat.text)
         if self.options.data_version > 1:
             _check_size(chat)
@@ -239,8 +251,11 @@ class _Parser:
         return {name: value for name, value in message.items() if name not in spent}
 
 
-def _checked(messages: Sequence[Message]) -> list[dict[str, Any]]:
-    return check_messages(messages) if messages else []
+def _checked(messages: Sequence[Message], options: ChatOptions) -> list[dict[str, Any]]:
+    checked = check_messages(messages) if messages else []
+    if options.data_version > 1:
+        decode_arguments(checked)
+    return checked
 
 
 def _check_size(chat: Chat) -> None:
@@ -312,7 +327,7 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
     if conversation := take(fields, CONVERSATIONS)[1]:
         messages = parse_messages(from_json(conversation, "The conversation"))
     elif names.intersection(PROMPTS) and names.intersection(RESPONSES):
-        messages = _take_exchange(fields)
+        messages = _take_exchange(fields, options.data_version)
     else:
         messages = []
     if not messages:
@@ -327,7 +342,7 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
     return Chat(place, messages, tools or None)
 
 
-def _take_exchange(fields: dict[str, Any]) -> list[Any]:
+def _take_exchange(fields: dict[str, Any], data_version: int) -> list[Any]:
     """Return the messages of a prompt and its response. Each is a text or a list of messages."""
     (prompt_name, prompt), (response_name, response) = (
         take(fields, names) for names in (PROMPTS, RESPONSES)
@@ -336,8 +351,8 @@ def _take_exchange(fields: dict[str, Any]) -> list[Any]:
         return []
     if not prompt_name:
         raise JobError("The record has a response, but its prompt is empty. Add the prompt.")
-    if isinstance(prompt := messages_in_cell(prompt), list):
-        response = messages_in_cell(response)
+    if isinstance(prompt := messages_in_cell(prompt, data_version), list):
+        response = messages_in_cell(response, data_version)
         earlier = [{**each, "weight": 0} for each in parse_messages(prompt)]
     else:
         parts = (_as_text(prompt_name, prompt), _take_text(fields, CONTEXTS))
@@ -345,8 +360,19 @@ def _take_exchange(fields: dict[str, Any]) -> list[Any]:
         earlier = [*_history(take(fields, ["history"])[1]), {"role": "user", "content": content}]
     if are_messages([response]):
         response = [response]
+    if data_version > 1:
+        with suppress(JobError):  # A text may only resemble messages.
+            if whole := merge_repeated_prompt(earlier, messages_in_cell(response, data_version)):
+                return whole
     if isinstance(response, list):
-        return [*earlier, *parse_messages(response)]
+        later = parse_messages(response)
+        starts_again = earlier[-1]["role"] == "user" and later[0]["role"] in ("system", "user")
+        if starts_again and data_version > 1:
+            raise JobError(
+                "The response starts with a prompt that differs from the record's prompt. If it "
+                "holds the whole conversation, name its field with --columns messages=NAME."
+            )
+        return [*earlier, *later]
     return [*earlier, {"role": "assistant", "content": _as_text(response_name, response)}]
 
 

@@ -77,6 +77,9 @@ def _has_prompts(records: Records, options: ChatOptions) -> bool:
     """Check for a chat. A `text` or an `input` that is not part of one is a plain text."""
     prompts = set(_prompt_names(options)) - {"input"}
     forms = [form for form in header_forms(options) if form != ("text",)]
+    for role in ("prompt", "messages", "text"):
+        if role in options.columns:
+            forms.append((field_name(options.columns[role]),))
     for _, record in records:
         if isinstance(record, list) and are_messages(record):
             return True

@@ -112,7 +112,7 @@ def _evaluate_conversations(
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
     options = getattr(spec, "chat_options", ChatOptions(data_version=1))
     examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options)
-    warn(path, notes)
+    warn(path, [note.removeprefix(f"{path}: ") for note in notes])
     loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
     if not math.isfinite(loss):
         raise JobError(f"The model's loss on {path} is {loss}. Choose other weights with --step.")
