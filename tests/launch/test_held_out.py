@@ -127,3 +127,10 @@ def test_only_suspicious_columns_are_reported(x, y, note):
     text = prepare()[1]
     assert note in text
     assert ("--ignore" in text) == bool(note)
+
+
+def test_a_validation_file_is_checked_before_the_job_is_written():
+    write(a=A[:300], y=N[:300])
+    write("v.csv", y=N[:2], a=["soon", 1])
+    with pytest.raises(JobError, match="'soon' in line 2"):
+        table_job(Path("t.csv"), Path(), "y", [], None, held_out=HeldOutOptions("v.csv"))

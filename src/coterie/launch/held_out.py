@@ -9,7 +9,7 @@ from coterie.data.column_dates import fit_date_format
 from coterie.data.csv_table import CsvTable, find_columns
 from coterie.data.records import read_records
 from coterie.data.sources import DataSource, reading
-from coterie.data.table_encoding import known_values, labelled_rows
+from coterie.data.table_encoding import known_values, labelled_rows, read_values
 from coterie.data.table_fitting import FittedTable
 from coterie.data.table_split import Split
 from coterie.errors import JobError
@@ -57,6 +57,7 @@ def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
     with reading(test):
         known = known_values(spec.inputs, spec.classes)
         table = read_records(test, [*spec.column_names, spec.label], known)
+        read_values(table, spec.inputs)  # A wrong cell must stop the job from being written.
         rows = labelled_rows(table, spec)
     notes = [*fitted.notes, *fitted.labelled.note_overlap(table, rows)]
     return replace(fitted, num_test=len(rows), notes=notes)
