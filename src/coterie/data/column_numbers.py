@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -102,7 +102,19 @@ def fit_notations(
     for part, names in groups:
         mark = _fit_decimal(part, {name: units[name] for name in names}, notes)
         marks |= dict.fromkeys(names, mark)
+    notes += _note_commas(table, [name for name in units if name not in marks])
     return {name: Notation(unit, marks.get(name)) for name, unit in units.items()}, notes
+
+
+def _note_commas(table: CsvTable, names: Sequence[str]) -> Iterator[str]:
+    """Report texts such as 1,250 in a file whose own numbers do not show their decimal mark."""
+    for name in names:
+        point_S, comma_S = table.cells(name).readings
+        if len(rows := np.flatnonzero(abs(point_S) > abs(comma_S))):
+            yield (
+                f"The column {name} has {locate(table, name, rows[0])}, which is read as "
+                f"{point_S[rows[0]]:.12g}. If that is a decimal comma, store the column as numbers."
+            )
 
 
 def _fit_decimal(table: CsvTable, units: Mapping[str, str | None], notes: list[str]) -> str | None:
@@ -149,7 +161,9 @@ def _read_known(table: CsvTable, bare: CsvTable, name: str, notation: Notation) 
     cells = bare.cells(name)
     values_S, other_S = cells.readings[:: -1 if notation.decimal == "," else 1]
     if table.decimal not in ("", notation.decimal):  # Numbers in JSON and Parquet have a point.
-        values_S = np.where(table.cells(name).is_number & ~np.isnan(other_S), other_S, values_S)
+        # A cell such as 1,250 was stored as text, so it keeps the job's decimal comma.
+        is_stored_S = table.cells(name).is_number & (abs(other_S) < abs(values_S))
+        values_S = np.where(is_stored_S, other_S, values_S)
     if not np.isnan(values_S).any():
         return values_S
     rows = np.flatnonzero(~cells.is_number)

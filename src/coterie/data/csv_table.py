@@ -397,8 +397,9 @@ def parse_csv(
     rows = [Record(n, n, each.cells) for n, each in enumerate(source.records(), start=1)]
     table = _table_of(source, rows, wanted, texts, classes)
     notes = [
-        f"The sheet stores {found[1]} as text. In a column of numbers, its comma is read as a "
-        "thousands separator. If it is a decimal comma, convert the cells to numbers."
+        f"The sheet stores {found[1]} as text. In a column of numbers, its comma separates "
+        "thousands unless the job has a decimal comma. If that is wrong, convert the cells to "
+        "numbers."
         for found in islice(_AMBIGUOUS_TEXT.finditer(text), 1)
     ]
     return replace(table, notes=(*table.notes, *notes), decimal=".", row_word="row")
