@@ -9,8 +9,15 @@ from coterie.config.column_spec import ColumnSpec
 from coterie.config.table_spec import TableSpec
 from coterie.data.csv_table import CsvTable, parse_csv
 from coterie.data.dates import parse_date
-from coterie.data.table_encoding import encode, encode_labelled, known_values, read_values
+from coterie.data.table_encoding import (
+    encode,
+    encode_labelled,
+    known_values,
+    read_values,
+    unfamiliar_values,
+)
 from coterie.data.table_fitting import fit_table
+from coterie.data.table_split import Split
 from coterie.errors import JobError
 from coterie.tasks.table_features import TableFeatures
 
@@ -133,3 +140,50 @@ def test_a_sentence_is_not_taken_for_a_total(kind, num_rows):
     known = known_values([ColumnSpec(name="x", type=kind)])
     text = "x,y\nhello,1\nI see what you mean,1\nGrand average,1\n"
     assert len(parse_csv(text, ["x", "y"], classes=known).rows) == num_rows
+
+
+def test_a_quoted_decimal_comma_means_the_same_in_json_as_in_csv():
+    column = fit([f"{n},5" for n in range(30)])
+    assert read(column, ["19,563", "1.125"], decimal=".") == [19.563, 1.125]
+
+
+def test_an_ambiguous_comma_in_json_or_parquet_is_reported():
+    found = replace(table(x=[f"{n + 1},125" for n in range(30)], y=[0, 1] * 15), decimal=".")
+    assert "'1,125' in line 2, which is read as 1125" in " ".join(fit_table(found, "y").notes)
+
+
+@pytest.mark.parametrize("years", [(1924, 1983), (1940, 2006), (1975, 2030)])
+def test_short_years_do_not_jump_by_a_century(years):
+    days = [date(year, 3, 14) for year in range(*years)]
+    cells = [day.strftime("%d-%b-%y") for day in days]
+    column = fit(cells)
+    assert read(column, cells) == read(column, days)
+    assert read(column, cells[:1]) == read(column, days[:1])
+    found = table(x=cells, y=[n % 2 for n in range(len(days))])
+    fitted = fit_table(found, "y", split=Split("time", "x"))
+    assert fitted.labelled.held_out(fitted.split)[-5:].all()
+
+
+def warnings(column, cells):
+    return " ".join(unfamiliar_values(table(x=cells), {}, [column]))
+
+
+@pytest.mark.parametrize("zones", [("-05:00", "-04:00"), (" EST", " EDT"), ("", "")])
+def test_a_time_zone_that_training_lacked_is_reported(zones):
+    cells = [f"{day} {n % 24:02}:00{zones[n % 2]}" for n, day in enumerate(DAYS)]
+    column = fit(cells)
+    assert column.kind == "date"
+    assert not warnings(column, [*cells, "", "2023-05-01 17:00"])
+    assert "in line 3, in a time zone" in warnings(column, ["", "2023-05-01T21:00:00.000Z"])
+
+
+def test_dates_without_the_time_that_the_model_reads_are_reported():
+    column = fit([f"{day} {n % 24:02}:00" for n, day in enumerate(DAYS)])
+    assert "midnight" in warnings(column, DAYS)
+    assert not warnings(column, [""])
+    assert not warnings(fit(DAYS), DAYS)
+
+
+def test_an_edited_date_column_asks_for_its_order():
+    with pytest.raises(JobError, match="`order: dmy`"):
+        codes(["19.06.2013"], type="date")

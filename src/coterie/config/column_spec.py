@@ -36,8 +36,8 @@ UNTYPED_KEYS = ("bins", "fill", "categories")
 KEYS_BY_TYPE = {
     "number": ("bins", "fill", "unit", "decimal"),
     "category": ("categories", "other", "buckets", "width"),
-    "date": ("order", "parts", "years"),
-    "time": ("parts",),
+    "date": ("order", "first_year", "utc_offsets_h", "parts", "years"),
+    "time": ("utc_offsets_h", "parts"),
     "text": ("buckets", "width", "max_tokens"),
 }
 DEFAULT_PARTS: dict[str, tuple[DatePart, ...]] = {
@@ -82,6 +82,10 @@ class ColumnSpec(JobSection):
     order: DateOrder | None = None
     """The order of day, month and year. Dates such as 2024-01-31 and 31 Jan 2024 are accepted with
     any order."""
+    first_year: Annotated[int, Field(strict=True, ge=1000, le=9900)] | None = None
+    """The earliest year that two digits can mean. The default is 1969, so that 68 means 2068."""
+    utc_offsets_h: list[Number] | None = None
+    """The time zones of the training data, as offsets from UTC. Any other causes a warning."""
     parts: list[DatePart] | None = None
     """The parts that are one-hot encoded. The default is the month, weekday and hour of a date,
     and the hour and minute of a time."""

@@ -20,7 +20,7 @@ from coterie.data.column_cells import (
     locate,
     sample_cells,
 )
-from coterie.data.column_dates import fit_date_format, read_dates, read_times
+from coterie.data.column_dates import fit_century, fit_date_format, fit_offsets, read_times
 from coterie.data.column_numbers import fit_notations, read_numbers, unit_of
 from coterie.data.csv_table import CsvTable
 from coterie.data.text_tokens import count_words, split_words
@@ -54,9 +54,7 @@ def infer_types(
     for name in table.names:
         cells, is_label = table.cells(name), name == label
         if not is_label and (keys := fit_date_format(table, name, date_order)):
-            is_time, order = keys["type"] == "time", keys.get("order")
-            seconds = read_times(table, name) if is_time else read_dates(table, name, order)
-            found[name] = TypedColumn(keys, seconds)
+            found[name] = _of_dates(table, name, keys)
             continue
         is_code = is_classification if is_label else _has_padded_codes(cells)
         wants_number = is_label and is_classification is False
@@ -70,6 +68,15 @@ def infer_types(
         keys = {key: value for key, value in asdict(notations[name]).items() if value}
         found[name] = TypedColumn({"type": "number", **keys}, values)
     return {name: found[name] for name in table.names}, [*notes, *doubts]
+
+
+def _of_dates(table: CsvTable, name: str, keys: dict[str, str]) -> TypedColumn:
+    if keys["type"] == "time":
+        seconds, first_year = read_times(table, name), None
+    else:
+        seconds, first_year = fit_century(table, name, keys.get("order"))
+    found = {**keys, "first_year": first_year, "utc_offsets_h": fit_offsets(table.cells(name))}
+    return TypedColumn({key: value for key, value in found.items() if value}, seconds)
 
 
 def _has_padded_codes(cells: Column) -> bool:

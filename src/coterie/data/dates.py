@@ -23,10 +23,16 @@ _MONTH_NAMES = (
     *("september", "october", "november", "december"),
 )
 _MONTHS = {name[:end]: n for n, name in enumerate(_MONTH_NAMES, 1) for end in (3, 4, None)}
+# Ambiguous names have their most common meaning. Offsets never change what the model reads.
+_ZONES_H = {
+    **{"z": 0, "utc": 0, "gmt": 0, "bst": 1, "cet": 1, "cest": 2, "eet": 2, "eest": 3, "msk": 3},
+    **{"est": -5, "edt": -4, "cst": -6, "cdt": -5, "mst": -7, "mdt": -6, "pst": -8, "pdt": -7},
+    **{"ist": 5.5, "hkt": 8, "jst": 9, "kst": 9, "aest": 10, "aedt": 11, "nzst": 12, "nzdt": 13},
+}
 _ISO = re.compile(r"\d{4}-\d\d-\d\d([ T]\d\d:\d\d(:\d\d(\.\d+)?)?)?")
 _TIME = re.compile(
     r"(?<![\d:])(\d\d?):([0-5]\d)(?::([0-5]\d(?:[.,]\d+)?))?(?: ?([ap])\.?m\.?)?"
-    r"(?: ?(?:z|utc|gmt))?(?: ?([-+])([01]\d)(?::?([0-5]\d))?)?"
+    rf"(?: ?({'|'.join(_ZONES_H)}))?(?: ?([-+])([01]\d)(?::?([0-5]\d))?)?"
 )
 _WEEKDAY = re.compile(r"^(mon|tues?|wed(nes)?|thu(rs)?|fri|sat(ur)?|sun)(day)?\b")
 _YEAR_FIRST = re.compile(r"(\d{4})(?:[-/.年] ?(\d\d?)[-/.月] ?(\d\d?)[.日]?|[-/](\d\d))")
@@ -35,7 +41,9 @@ _DIGITS_ONLY = re.compile(r"(19\d\d|20\d\d)(\d\d)(\d\d)")
 _ORDERED = re.compile(r"\d\d?([-/.]) ?\d\d?\1 ?\d{4}|\d\d?([-/])\d\d?\2\d\d|\d\d\.\d\d\.\d\d")
 
 
-def parse_date(cell: str, order: str | None = None, is_utc: bool = False) -> float | None:
+def parse_date(
+    cell: str, order: str | None = None, is_utc: bool = False, first_year: int | None = None
+) -> float | None:
     """Return the seconds since 1970, or None. An offset from UTC counts only with `is_utc`.
 
     >>> parse_date("2/1/1970", "dmy"), parse_date("Jan 1, 1970 1:00 AM"), parse_date("2/1/1970")
@@ -52,16 +60,16 @@ def parse_date(cell: str, order: str | None = None, is_utc: bool = False) -> flo
     if time := _TIME.search(text):
         before = text[: time.start()].removesuffix("t").removesuffix(" at ").rstrip(", ")
         text, time_s = before + text[time.end() :], parse_time(time[0], is_utc)
-    days = _parse_day(text, order)
+    days = _parse_day(text, order, first_year or FIRST_SHORT_YEAR)
     return None if days is None or time_s is None else days * DAY_S + time_s
 
 
 @lru_cache(maxsize=4096)
-def _parse_day(text: str, order: str | None) -> int | None:
+def _parse_day(text: str, order: str | None, first_year: int) -> int | None:
     with suppress(ValueError):
         year, month, day = _fields(_WEEKDAY.sub("", text).strip(", "), order)
         if len(year) == 2:
-            year = str(FIRST_SHORT_YEAR + (int(year) - FIRST_SHORT_YEAR) % 100)
+            year = str(first_year + (int(year) - first_year) % 100)
         if len(year) == 4 and len(day) <= 2:
             return (date(int(year), int(month), int(day)) - EPOCH.date()).days
     return None
@@ -91,13 +99,25 @@ def parse_time(cell: str, is_utc: bool = False) -> float | None:
     """
     if not (found := _TIME.fullmatch(" ".join(cell.lower().split()))):
         return None
-    hour, minute, second, half, sign, zone_hour, zone_minute = found.groups("")
+    hour, minute, second, half = found.groups("")[:4]
     if int(hour) > (12 if half else 23):
         return None
     minutes = 60 * (int(hour) % 12 + 12 * (half == "p") if half else int(hour)) + int(minute)
-    if sign and is_utc:
-        minutes -= int(f"{sign}1") * (60 * int(zone_hour) + int(zone_minute or 0))
+    if is_utc:
+        minutes -= round(60 * (utc_offset_h(found[0]) or 0))
     return 60 * minutes + float(second.replace(",", ".") or 0)
+
+
+def utc_offset_h(cell: str) -> float | None:
+    """Return the offset from UTC that follows a time, or None if there is none.
+
+    >>> utc_offset_h("9:00 -03:30"), utc_offset_h("9:00 CET"), utc_offset_h("2024-01-11 9:00")
+    (-3.5, 1, None)
+    """
+    if not (found := _TIME.search(" ".join(cell.lower().split()))):
+        return None
+    name, sign, hour, minute = found.groups("")[4:]
+    return int(f"{sign}1") * (int(hour) + int(minute or 0) / 60) if sign else _ZONES_H.get(name)
 
 
 def date_part(seconds_S: NDArray[np.float64], part: str) -> NDArray[np.int64]:

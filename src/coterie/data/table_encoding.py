@@ -25,7 +25,7 @@ from coterie.data.column_cells import (
     lacks_label,
     locate,
 )
-from coterie.data.column_dates import read_dates, read_times
+from coterie.data.column_dates import note_other_times, read_dates, read_times
 from coterie.data.column_numbers import Notation, numbers_with_gaps, read_numbers
 from coterie.data.csv_table import ANY_SENTENCE, CsvTable, is_number, note_lines, readings
 from coterie.data.dates import as_years
@@ -83,7 +83,7 @@ def read_values(
 
 def _read_cells(table: CsvTable, column: ColumnSpec) -> Any:
     if column.kind == "date":
-        return read_dates(table, column.name, column.order)
+        return read_dates(table, column.name, column.order, first_year=column.first_year)
     return read_times(table, column.name) if column.kind == "time" else table.cells(column.name)
 
 
@@ -124,10 +124,10 @@ def unfamiliar_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpe
     """Warn about the categories of `table` and the numbers of `raw` that the encoding loses."""
     unknown = unknown_categories(table, columns)
     notes = [f"{text} The model reads other values as none of these." for text in unknown]
-    return [*notes, *_clipped_values(table, request_values(table, raw, columns), columns)]
+    return [*notes, *_note_values(table, request_values(table, raw, columns), columns)]
 
 
-def _clipped_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
+def _note_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]) -> list[str]:
     notes = []
     for name, (low, *_, high) in ((each.name, each.bins) for each in columns if each.bins):
         values_S, margin = raw[name], RANGE_MARGIN * (high - low)
@@ -144,6 +144,8 @@ def _clipped_values(table: CsvTable, raw: Columns, columns: Sequence[ColumnSpec]
                 f"The column {name} has {locate(table, name, rows[0])}, which is far from the "
                 "dates of the training data. The model does not extrapolate their trend."
             )
+    for column in (each for each in columns if each.kind in ("date", "time")):
+        notes += note_other_times(table, column)
     return notes
 
 
@@ -209,7 +211,7 @@ def encode_labelled(
     label = {} if spec.classes else {spec.label: Notation(spec.label_unit, spec.label_decimal)}
     raw, notes = read_values(table, spec.inputs, label)
     if checks_range:
-        notes += _clipped_values(table, raw, spec.inputs)
+        notes += _note_values(table, raw, spec.inputs)
     targets_S: NDArray[Any]
     if spec.classes:
         targets_S = category_indices(table.cells(spec.label), spec.classes, lacks_label)

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.data.column_cells import is_blank, locate
-from coterie.data.column_dates import fit_date_format, read_dates
+from coterie.data.column_dates import fit_century, fit_date_format
 from coterie.data.csv_table import CsvTable
 from coterie.data.duplicates import combine, count_chance_repeats, first_equal, hash_cells
 from coterie.data.split import choose_groups, choose_held_out, choose_latest
@@ -85,7 +85,7 @@ class LabelledRows:
             times_S = self.table.select([name]).numbers(is_blank)[self.rows_S, 0]
         else:
             order = order or (fit_date_format(self.table, name) or {}).get("order")
-            times_S = read_dates(self.table, name, order, is_utc=True)[self.rows_S]
+            times_S = fit_century(self.table, name, order, is_utc=True)[0][self.rows_S]
         if len(missing := self.rows_S[np.isnan(times_S)]):
             raise JobError(
                 f"A split by time needs a time in every row, but the column {name} has "

@@ -56,6 +56,8 @@ def _details(column: ColumnSpec, pretrained: str | None) -> str:
             return f"{len(names)} listed values, and embeddings for all others"
         return join_some(names, ", ")
     parts = ", ".join([*column.date_parts, *(["trend"] if column.years else [])])
+    if column.first_year:
+        parts += f"; two-digit years from {column.first_year}"
     return f"{parts}; written {ORDER_NAMES[column.order]}" if column.order else parts
 
 
