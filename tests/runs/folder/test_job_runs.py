@@ -95,3 +95,10 @@ def test_a_copy_with_a_higher_limit_resumes_as_in_earlier_releases(is_recorded):
     folder = start(write("t.yaml", lr=0.5), is_recorded=is_recorded)
     assert runs_of(write("longer.yaml", lr=0.5, epochs=9)).to_resume() == folder
     assert runs_of(write("t-2.yaml"), is_generated=True).to_resume() == folder
+
+
+def test_an_earlier_run_keeps_its_first_file_when_another_resumes_it():
+    folder = start(write("t.yaml"), is_recorded=False)
+    longer = runs_of(write("t-2.yaml", lr=0.2, epochs=5), is_generated=True)
+    (folder / "job.yaml").write_text(dump_job(longer.recorded(folder)))
+    assert runs_of("t.yaml").to_resume() == folder
