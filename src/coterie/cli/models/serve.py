@@ -184,7 +184,7 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
         raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
-    name, invitation = options.name or source.name, invite(session, source, "replicas")
+    invitation, name = invite(session, source, "replicas"), options.name or source.name
     pool = PoolSettings(
         [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
         command=command,

@@ -20,16 +20,8 @@ if TYPE_CHECKING:
     from coterie.data.sources import DataSource
 
 TABLE_SUFFIXES = (
-    ".csv",
-    ".tsv",
-    ".parquet",
-    ".xlsx",
-    ".jsonl",
-    ".gz",
-    ".bz2",
-    ".xz",
-    ".zst",
-    ".zip",
+    *(".csv", ".tsv", ".parquet", ".xlsx", ".jsonl"),
+    *(".gz", ".bz2", ".xz", ".zst", ".zip"),
 )
 UNSUPPORTED_SUFFIXES = (".xls", ".ods")  # These are never job files.
 TABLE_OPTIONS = ("label", "ignore", "objective", "date_order", "split_by_time", "split_by_group")
