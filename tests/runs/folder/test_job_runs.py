@@ -102,3 +102,8 @@ def test_an_earlier_run_keeps_its_first_file_when_another_resumes_it():
     longer = runs_of(write("t-2.yaml", lr=0.2, epochs=5), is_generated=True)
     (folder / "job.yaml").write_text(dump_job(longer.recorded(folder)))
     assert runs_of("t.yaml").to_resume() == folder
+
+
+def test_a_renamed_run_belongs_to_the_job_with_its_new_name():
+    folder = start(write("t.yaml")).rename(RUNS / "u")
+    assert runs_of(write("u.yaml", name="u")).to_resume() == folder

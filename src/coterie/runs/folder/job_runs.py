@@ -88,7 +88,7 @@ class JobRuns:
             for folder in self.runs.glob(f"{self.job.name}*")
             if (match := numbered.fullmatch(folder.name)) and folder.is_dir()
         )
-        return {folder: _read_job(folder / "job.yaml") for _, folder in found}
+        return {folder: _owner(folder) for _, folder in found}
 
     def _own_run(self) -> Path | None:
         """Return the newest of the job's runs whose settings are closest to it."""
@@ -141,6 +141,12 @@ class JobRuns:
                 if read_mapping(path, "job").get("name") == self.job.name:
                     found[path] = load_job(path)
         return found
+
+
+def _owner(folder: Path) -> Job | None:
+    """Return a run's job, or None if the user has renamed its folder to give it to another job."""
+    job = _read_job(folder / "job.yaml")
+    return job if job and re.fullmatch(rf"{re.escape(job.name)}(-\d+)?", folder.name) else None
 
 
 def _read_job(path: Path) -> Job | None:
