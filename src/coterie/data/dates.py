@@ -136,5 +136,5 @@ def date_part(seconds_S: NDArray[np.float64], part: str) -> NDArray[np.int64]:
 
 
 def as_years(seconds_S: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return dates as years with a fraction."""
+    """Convert seconds since 1970 to fractional years, such as 2024.5."""
     return EPOCH.year + seconds_S / YEAR_S

@@ -98,7 +98,7 @@ def _choose_sheet(sheets: list[Any], name: str) -> Any:
 
 
 def _check_formulas(formulas: Any, values: Any, is_stale: bool) -> None:
-    """Refuse formulas that were never calculated. Libraries store no result for them, or 0."""
+    """Raise JobError for a formula that was never calculated, since it would read as empty or 0."""
     results = [
         value
         for rows in zip(_rows(formulas), _rows(values), strict=True)

@@ -94,7 +94,7 @@ def _matching(names: Sequence[str], pattern: str) -> list[str]:
 
 
 def _by_file_name(names: Sequence[str]) -> Splits:
-    """Apply the Hub's naming conventions. Of several formats, only the most common one is read."""
+    """Assign a dataset's files to splits by their names, using only the most common format."""
     splits: Splits = {}
     for name in names:
         splits.setdefault(_split_of(name), []).append(name)

@@ -134,7 +134,7 @@ def _read_label(
     is_classification: bool | None,
     notes: list[str],
 ) -> tuple[dict[str, Any], NDArray[Any], NDArray[Any]]:
-    """Return the label's classes or notation, the targets, and the rows that have one."""
+    """Return the label's job keys, each row's target, and the indices of the labelled rows."""
     if is_classification is None:
         is_classification = target.keys["type"] != "number" or _are_classes(target.values)
     if is_classification:

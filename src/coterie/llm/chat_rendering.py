@@ -19,7 +19,7 @@ Span = tuple[int, int]  # the characters of a response within a rendered convers
 def render_chat(
     tokenizer: Any, chat: Chat, end_token: str | None
 ) -> Iterator[tuple[str, list[Span]]]:
-    """Yield texts in which each response follows the same prompt as it does during generation.
+    """Render a chat for training, with the prompts that the model also gets when it generates.
 
     That is usually one text. Some templates rewrite earlier turns, for example to remove their
     reasoning, and a new text then starts.

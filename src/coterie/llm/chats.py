@@ -171,7 +171,7 @@ class _Parser:
                 self._problems[place] = "The record is nested too deeply. Remove it."
 
     def check(self) -> None:
-        """Report all bad records at once, or an option that names a field which no record has."""
+        """Raise JobError if records are invalid, or if an option names a field that is absent."""
         if self._problems and not self._missing_columns:
             first, *others = self._problems
             more = note_places("There are more bad records", others)
