@@ -490,6 +490,14 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     return parse_job(data, " with --set ".join((str(path), *overrides)))
 
 
+def load_run_job(run_folder: Path) -> Job:
+    """Read the job that a run has stored, with the defaults of the release that trained it."""
+    job = load_job(run_folder / "job.yaml")
+    if isinstance(job.task, LanguageModelSpec):
+        return job.model_copy(update={"task": job.task.as_stored()})
+    return job
+
+
 def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
     """Validate plain values as a job, or raise a JobError whose message starts with `source`.
 

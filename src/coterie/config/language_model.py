@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from coterie.config.chat_options import ChatOptions, ColumnRole, Condition
 from coterie.config.fields import Flag, JobSection, Positive, with_short_form
+
+MODEL_VERSION: Final = 2
 
 Name = Annotated[str, Field(min_length=1)]
 Names = Annotated[list[Name], Field(min_length=1)]
@@ -28,7 +30,10 @@ class LoraSpec(JobSection):
     """The dropout probability of the adapter's inputs."""
     modules: Annotated[list[Name], Field(min_length=1)] | None = None
     """The names of the layers to adapt, such as `[q_proj, v_proj]`. The default is every linear
-    layer except the output layer."""
+    layer of the text model's blocks that each token passes through."""
+    targets: Literal["all-linear"] | Names | None = None
+    """The layers that the run adapts. A new run fills this in from `modules` or from the default
+    rule, and keeps it when it resumes."""
 
     __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "integer", "minimum": 1}))
 
@@ -73,6 +78,10 @@ class LanguageModelSpec(JobSection):
     """With 2, responses that are marked as bad are skipped, and duplicates stay on one side of the
     validation split. With 1, marks only cause a warning. A new run uses 2 by default, and a resumed
     run keeps its version."""
+    model_version: Literal[1, 2] | None = None
+    """With 2, the model is the class that its checkpoint names, and its encoders stay frozen. With
+    1, it is the text-only class, and LoRA adapts what PEFT calls `all-linear`. A new run uses 2 by
+    default, and a resumed run keeps its version."""
     max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
     """The number of tokens after which an example is truncated. The model's context also limits
     it."""
@@ -104,6 +113,13 @@ class LanguageModelSpec(JobSection):
         """The keys that say how records are read."""
         version = self.data_version or 1  # Only the runs of earlier releases have none.
         return ChatOptions(self.columns, self.keep, self.ignore, version)
+
+    def as_stored(self) -> LanguageModelSpec:
+        """Complete a section that a run has stored. Runs before 0.8 state no version or targets."""
+        version, lora = self.model_version or 1, self.lora
+        if lora and not lora.targets and version == 1:
+            lora = lora.model_copy(update={"targets": lora.modules or "all-linear"})
+        return self.model_copy(update={"model_version": version, "lora": lora})
 
     @property
     def scores(self) -> tuple[str, ...]:

@@ -237,12 +237,18 @@ def _run_separate_tasks(
 
 
 def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
-    """Give a language model's job an exact revision: the checkpoint's, or else the current one."""
+    """Give a language model's job its revision and LoRA targets, or those of the checkpoint."""
     if not isinstance(job.task, LanguageModelSpec):
         return job
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
-    return job.model_copy(update={"task": pinned(job.task, job.root, resumed)})
+    spec = pinned(job.task, job.root, resumed)
+    if spec.lora and not spec.lora.targets:
+        import_torch()
+        from coterie.llm.trained_weights import with_targets
+
+        spec = with_targets(spec, job.root)
+    return job.model_copy(update={"task": spec})
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from coterie.config.job import Job, load_job
+from coterie.config.job import Job, load_run_job
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
@@ -39,7 +39,7 @@ class TrainedAgent:
     @classmethod
     def of(cls, folder: Path, name: str = "") -> TrainedAgent:
         """Load the policy of a run or of one of its tasks. Raise JobError if it has none."""
-        job = load_job(folder / "job.yaml")
+        job = load_run_job(folder)
         name, spec = _choose_task(job, name)
         if not isinstance(spec, ReinforcementSpec):
             raise JobError(

@@ -90,6 +90,8 @@ def finetuning_job(
     data_version_of: Callable[[Job], int] = lambda job: DATA_VERSION,
 ) -> FinetuningJob:
     """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    from coterie.llm.trained_weights import describe_trained
+
     job, spec, has_limit = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
     max_length = _max_length(spec, config)
@@ -105,6 +107,7 @@ def finetuning_job(
     values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
     values["batch"] = min(DEFAULT_BATCH, len(data.train))
     description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
+    description.append(describe_trained(spec, job.root))
     if spec.lora is not None and data.sample.messages:
         description += _end_token_warning(config, tokenizer)
     return FinetuningJob(

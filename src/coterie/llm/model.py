@@ -1,21 +1,20 @@
-"""Loads the base model of a job, and adds a LoRA adapter to it."""
+"""Loads the base model of a job, and manages the weights of its LoRA adapter."""
 
 from __future__ import annotations
 
-import copy
-import warnings
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from coterie.config.installed import require_package
-from coterie.config.language_model import LanguageModelSpec, LoraSpec
+from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate
-from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.pretrained.whole_model import load_model
-from coterie.errors import JobError, quoted
+from coterie.llm.description import blocks_of as blocks_of
+from coterie.llm.description import check_text_model, freeze_encoders, model_class
+from coterie.llm.lora_targets import with_adapter as with_adapter
 from coterie.llm.seeds import named_seed
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
@@ -29,54 +28,22 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
     """
     check_unchanged(spec, root)
     name, revision = locate(spec, root, with_weights=True)
-    return load_model(
+    config = load_config(name, revision, spec.trust_remote_code)
+    model = load_model(
         name,
-        "AutoModelForCausalLM",
+        model_class(config, spec.model_version),
         revision=revision,
         dtype=dtype,
         trust_remote_code=spec.trust_remote_code,
     )
+    check_text_model(model, spec.model)
+    freeze_encoders(model, spec.model_version)
+    return model
 
 
 def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:
     """Load the tokenizer of a job's base model."""
     return load_tokenizer(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
-
-
-def with_adapter(base: Any, lora: LoraSpec, revision: str | None = None) -> Any:
-    """Return a PEFT model that shares the frozen weights of `base`, and has a new float32 adapter.
-
-    `revision` is the commit of the base model, which an exported adapter names.
-    """
-    require_package("peft", "LoRA")
-    import peft
-
-    config = peft.LoraConfig(
-        task_type="CAUSAL_LM",
-        r=lora.rank,
-        lora_alpha=lora.effective_alpha,
-        lora_dropout=lora.dropout,
-        target_modules=lora.modules or "all-linear",
-    )
-    names = [f".{name}" for name, _ in base.named_modules()]
-    for wanted in lora.modules or ():
-        if not any(name.endswith(f".{wanted}") for name in names):  # PEFT would skip it
-            raise JobError(
-                f"`task.lora.modules` names {wanted}, but the model has no such layer. Correct "
-                "the name, or remove `modules` to adapt every linear layer."
-            )
-    shared = copy.deepcopy(base, {id(parameter): parameter for parameter in base.parameters()})
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT corrects it for each layer
-            warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
-            warnings.simplefilter("ignore", FutureWarning)  # about PEFT's calls to transformers
-            return peft.get_peft_model(shared, config, revision=revision)
-    except (ValueError, TypeError) as error:
-        raise JobError(
-            f"LoRA cannot be added to this model ({quoted(error):.300}). Name its linear layers in "
-            "`task.lora.modules`, or train all weights."
-        ) from error
 
 
 def initialize_adapter(model: nn.Module, seed: int) -> None:
@@ -93,12 +60,6 @@ def initialize_adapter(model: nn.Module, seed: int) -> None:
         elif ".lora_embedding_B." in name:
             values.normal_(generator=generator)
         parameter.detach().copy_(values)
-
-
-def blocks_of(model: nn.Module) -> list[nn.Module]:
-    """Return the model's repeated layers, which are the list with the most weights."""
-    lists = (part for part in model.modules() if isinstance(part, nn.ModuleList))
-    return [*max(lists, key=lambda part: sum(p.numel() for p in part.parameters()), default=())]
 
 
 def adapter_weights(model: nn.Module) -> dict[str, Tensor]:

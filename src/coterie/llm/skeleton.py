@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
-from coterie.llm.model import with_adapter
+from coterie.llm.description import AUTO_CLASSES, check_text_model, freeze_encoders, model_class
+from coterie.llm.lora_targets import with_adapter
 from coterie.llm.seeds import seeded
 
 
@@ -35,31 +36,35 @@ def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     if source.trust_remote_code:  # it was read from the model's file, without a tiny copy's sizes
         config = type(config).from_dict(copy.deepcopy(dict(source.config)))
         config.name_or_path = source.name
-    revision = {"code_revision": source.commit} if _loads_code(source, config) else {}
+    auto_class = model_class(config, source.model_version)
+    revision = {"code_revision": source.commit} if _loads_code(source, config, auto_class) else {}
     try:
         with seeded(0, "weights"):
-            return transformers.AutoModelForCausalLM.from_config(
+            model = getattr(transformers, auto_class).from_config(
                 config,
                 dtype=dtype,
                 trust_remote_code=source.trust_remote_code,
                 experts_implementation="eager",  # the others need all experts converted at once
                 **revision,
-            ).eval()
+            )
     except ValueError as error:
         raise JobError(
             f"{source.name} cannot be built as a causal language model ({quoted(error):.200}). "
             "Choose a model that generates text."
         ) from error
+    check_text_model(model, source.name)
+    freeze_encoders(model, source.model_version)
+    return model.eval()
 
 
-def _loads_code(source: ModelSource, config: Any) -> bool:
+def _loads_code(source: ModelSource, config: Any, auto_class: str) -> bool:
     """Return whether transformers will load the model's own code, which it then registers."""
     import transformers
 
-    known = transformers.MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+    known = getattr(transformers, AUTO_CLASSES[auto_class]).get(type(config), None)
     if known is not None and not known.__module__.startswith("transformers."):
         return False
-    return source.trust_remote_code and "AutoModelForCausalLM" in getattr(config, "auto_map", ())
+    return source.trust_remote_code and auto_class in getattr(config, "auto_map", ())
 
 
 def with_empty_adapter(model: Any, lora: LoraSpec | None) -> Any:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.chat_options import DATA_VERSION
-from coterie.config.language_model import LanguageModelSpec
+from coterie.config.language_model import MODEL_VERSION, LanguageModelSpec
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download_file
 from coterie.data.pretrained.received_models import read_origin, received_model
 from coterie.errors import JobError
@@ -81,33 +81,53 @@ def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
 def pinned(
     spec: LanguageModelSpec, root: str | Path, resumed: Mapping[str, Any] | None = None
 ) -> LanguageModelSpec:
-    """Return the section with an exact `revision` and `data_version`, or those of `resumed`."""
-    is_pinned = bool(PINNED.fullmatch(spec.revision or ""))
+    """Return the section with an exact `revision` and its versions, or those of `resumed`."""
     if resumed and resumed.get("kind") == spec.kind:
-        before = LanguageModelSpec.model_validate(resumed)
-        if is_pinned and spec.revision != before.revision:
-            raise JobError(
-                f"This run was trained on the revision {before.revision} of its base model. Remove "
-                "`task.revision`, or start a new run."
-            )
-        data_version = before.chat_options.data_version
-        if spec.data_version not in (None, data_version):
-            raise JobError(
-                "`task.data_version` cannot change when a run resumes, because it decides which "
-                f"records are held out. Set it to {data_version}, or start a new run."
-            )
-        if spec.lora and before.lora and spec.lora.effective_alpha != before.lora.effective_alpha:
-            raise JobError(
-                "The rank and alpha of `task.lora` cannot change when a run resumes. Restore them, "
-                "or start a new run."
-            )
-        return spec.model_copy(update={"revision": before.revision, "data_version": data_version})
-    spec = spec.model_copy(update={"data_version": spec.data_version or DATA_VERSION})
-    if is_pinned:
+        return _continuing(spec, LanguageModelSpec.model_validate(resumed).as_stored())
+    update = {
+        "data_version": spec.data_version or DATA_VERSION,
+        "model_version": spec.model_version or MODEL_VERSION,
+        "lora": spec.lora and spec.lora.model_copy(update={"targets": None}),
+    }
+    spec = spec.model_copy(update=update).as_stored()
+    if PINNED.fullmatch(spec.revision or ""):
         return spec
     name, revision = locate(spec, root, with_weights=True)
     exact = _digest(Path(name)) if Path(root, name).is_dir() else _hub_commit(name, revision)
     return spec.model_copy(update={"revision": exact})
+
+
+def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageModelSpec:
+    """Give a section what the resumed run has pinned, or raise JobError if the two disagree."""
+    if PINNED.fullmatch(spec.revision or "") and spec.revision != before.revision:
+        raise JobError(
+            f"This run was trained on the revision {before.revision} of its base model. Remove "
+            "`task.revision`, or start a new run."
+        )
+    data_version = before.chat_options.data_version
+    if spec.data_version not in (None, data_version):
+        raise JobError(
+            "`task.data_version` cannot change when a run resumes, because it decides which "
+            f"records are held out. Set it to {data_version}, or start a new run."
+        )
+    if spec.model_version not in (None, before.model_version):
+        raise JobError(
+            "`task.model_version` cannot change when a run resumes, because it decides which "
+            f"weights are trained. Set it to {before.model_version}, or start a new run."
+        )
+    lora = spec.lora
+    if lora and before.lora:
+        if lora.effective_alpha != before.lora.effective_alpha:
+            raise JobError(
+                "The rank and alpha of `task.lora` cannot change when a run resumes. Restore them, "
+                "or start a new run."
+            )
+        if {*(lora.modules or ())} == {*(before.lora.modules or ())}:
+            lora = lora.model_copy(update={"targets": before.lora.targets})
+        else:  # The checkpoint's weights show whether other names stand for the same layers.
+            lora = lora.model_copy(update={"targets": None})
+    kept = {"revision": before.revision, "model_version": before.model_version}
+    return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
 
 
 def _digest(folder: Path) -> str:

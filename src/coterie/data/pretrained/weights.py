@@ -41,6 +41,7 @@ class ModelSource:
     config: Mapping[str, Any] = field(default_factory=dict, hash=False)
     files: tuple[str, ...] | None = None  # the paths of the weights, unless they are on the Hub
     stamp: str = ""  # changes when one of these files does
+    model_version: int | None = None  # as in a job, where it selects the model's class
 
     @classmethod
     def of(cls, spec: LanguageModelSpec, root: str | Path) -> ModelSource:
@@ -49,10 +50,17 @@ class ModelSource:
         name, _ = locate(spec, root, with_weights=True)
         is_folder = Path(root, name).is_dir()
         revision = spec.revision if is_folder else pinned(spec, root).revision
-        config = load_config(name, None if is_folder else revision, spec.trust_remote_code)
-        values = json.loads(json.dumps(config.to_dict()))
-        source = cls(name, revision, spec.trust_remote_code, values)
+        exact = spec.model_copy(update={"revision": revision})
+        source = replace(cls.without_weights(exact, root), name=name, revision=revision)
         return source._with_files(weight_files(Path(name))) if is_folder else source
+
+    @classmethod
+    def without_weights(cls, spec: LanguageModelSpec, root: str | Path) -> ModelSource:
+        """Describe only the architecture of a job's base model, which is quick for any size."""
+        name, revision = locate(spec, root)
+        config = load_config(name, revision, spec.trust_remote_code)
+        values = json.loads(json.dumps(config.to_dict()))
+        return cls(name, revision, spec.trust_remote_code, values, model_version=spec.model_version)
 
     @classmethod
     def named(

@@ -22,7 +22,8 @@ FINETUNE_KEYS = (
     *("task.train", "task.validation", "task.columns", "task.keep"),
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
-PINNED_KEYS = (".revision.", ".space_version.", ".data_version.")  # A run fills these in.
+# A run fills these in.
+PINNED_KEYS = re.compile(r"\.(revision|(space|data|model)_version)\.$|^task\.lora\.targets\.")
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
 
@@ -159,7 +160,7 @@ def _distance(first: Job, second: Job, keys: Sequence[str]) -> int:
     """Count the values below these dotted keys in which two jobs differ."""
     ours, theirs = (_flatten(job.model_dump(by_alias=True)) for job in (first, second))
     starts = tuple(f"{key}." for key in keys)
-    compared = (k for k in ours | theirs if k.startswith(starts) and not k.endswith(PINNED_KEYS))
+    compared = (k for k in ours | theirs if k.startswith(starts) and not PINNED_KEYS.search(k))
     return sum(ours.get(key) != theirs.get(key) for key in compared)
 
 

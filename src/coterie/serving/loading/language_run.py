@@ -43,8 +43,8 @@ def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) 
     """Raise CheckpointError unless the names and shapes of a run's weights fit its model."""
     if spec_and_root(source)[0].lora is not None:
         expected = adapter_weights(model)
-    else:  # A split run stores no buffers, and stores tied weights once.
-        parameters, state = dict(model.named_parameters()), model.state_dict()
+    else:  # A split run stores no buffers or frozen weights, and stores tied weights once.
+        parameters, state = adapter_weights(model), model.state_dict()
         expected = {name: state[name] for name in state if name in parameters or name in weights}
     if difference := find_difference(expected, weights):
         raise CheckpointError(

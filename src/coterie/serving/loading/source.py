@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from coterie.config.job import Job, load_job
+from coterie.config.job import Job, load_run_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
@@ -67,8 +67,7 @@ class Source:
                 f"{folder} is the log of a server, and has no weights. Name the run that was "
                 "served."
             )
-        job_file = folder / "job.yaml"
-        job = load_job(job_file) if job_file.is_file() else None
+        job = load_run_job(folder) if (folder / "job.yaml").is_file() else None
         name = folder.resolve().name
         spec = job.task if job is not None else None
         students: Mapping[str, str] = spec.students if isinstance(spec, SeparateSpec) else {}
