@@ -466,7 +466,7 @@ FAMILIES = {
 
 def family_config(name: str, full_size: bool = False) -> Any:
     family = FAMILIES[name]
-    settings = family.full if full_size else _merged(family.full, family.tiny)
+    settings = family.full if full_size else merged(family.full, family.tiny)
     config_class = getattr(transformers, family.architecture).config_class
     return config_class(**copy.deepcopy(settings), architectures=[family.architecture])
 
@@ -479,7 +479,7 @@ def save_family(
 
     family, folder = FAMILIES[name], Path(folder)
     model_class = getattr(transformers, family.architecture)
-    settings = copy.deepcopy(_merged(_merged(family.full, family.tiny), changes))
+    settings = copy.deepcopy(merged(merged(family.full, family.tiny), changes))
     options = {"save_original_format": not family.fuses_experts}
     save_random(model_class, model_class.config_class(**settings), folder, dtype, **options)
     file, generator = folder / "model.safetensors", torch.Generator().manual_seed(0)
@@ -548,9 +548,9 @@ def make_tokenizer() -> Any:
     )
 
 
-def _merged(settings: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+def merged(settings: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
     nested = {
-        key: _merged(settings[key], value)
+        key: merged(settings[key], value)
         for key, value in changes.items()
         if isinstance(value, dict) and isinstance(settings.get(key), dict)
     }
