@@ -243,10 +243,12 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
     spec = pinned(job.task, job.root, resumed)
-    if spec.lora and not spec.lora.targets:
-        import_torch()
-        from coterie.llm.trained_weights import with_targets
+    import_torch()
+    from coterie.llm.quantized_model import check_base
+    from coterie.llm.trained_weights import with_targets
 
+    check_base(spec, job.root, is_resumed=bool(resumed))
+    if spec.lora and not spec.lora.targets:
         spec = with_targets(spec, job.root)
     return job.model_copy(update={"task": spec})
 

@@ -11,10 +11,13 @@ from torch import Tensor, nn
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import check_unchanged, locate
 from coterie.data.pretrained.loading import load_config, load_tokenizer
+from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.llm.description import blocks_of as blocks_of
 from coterie.llm.description import check_text_model, freeze_encoders, model_class
 from coterie.llm.lora_targets import with_adapter as with_adapter
+from coterie.llm.quantized import quantization_of
+from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.seeds import named_seed
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
@@ -26,9 +29,11 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
     Raises:
         JobError: If the model cannot be loaded, or is not the one that the job has pinned.
     """
-    check_unchanged(spec, root)
     name, revision = locate(spec, root, with_weights=True)
     config = load_config(name, revision, spec.trust_remote_code)
+    if quantization_of(config.to_dict()) and can_load_compactly(base := ModelSource.of(spec, root)):
+        return load_quantized(base, dtype, is_compact=spec.lora is not None)
+    check_unchanged(spec, root)
     model = load_model(
         name,
         model_class(config, spec.model_version),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -14,24 +15,26 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.description import AUTO_CLASSES, check_text_model, freeze_encoders, model_class
 from coterie.llm.lora_targets import with_adapter
+from coterie.llm.quantized import quantization_of, without_quantization
 from coterie.llm.seeds import seeded
 
 
 def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
-    """Return a causal language model on the meta device, where its weights take no memory."""
-    if source.config.get("quantization_config"):
-        raise JobError(
-            f"The files of {source.name} are already quantized, so the model cannot be split. "
-            "Choose the original model, and set `task.bits` to 8 or 4."
-        )
+    """Return a causal language model on the meta device, where its weights take no memory.
+
+    For a quantized checkpoint, it is the same architecture in floating point.
+    """
     with torch.device("meta"):
-        return new_model(source, dtype)
+        model = new_model(source, dtype)
+    model.stored_quantization = quantization_of(source.config)
+    return model
 
 
 def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     """Return a causal language model with random weights, in evaluation mode."""
     import transformers
 
+    source = replace(source, config=without_quantization(source.config))
     config = source.build_config()
     if source.trust_remote_code:  # it was read from the model's file, without a tiny copy's sizes
         config = type(config).from_dict(copy.deepcopy(dict(source.config)))
@@ -78,13 +81,21 @@ def tensors_of(module: nn.Module) -> list[Tensor]:
     return [*module.parameters(), *module.buffers()]
 
 
-def replace_tensors(model: nn.Module, replace: Callable[[Tensor], Tensor]) -> None:
+def replace_tensors(model: nn.Module, replacement: Callable[[Tensor], Tensor]) -> None:
     """Replace each parameter and buffer of a model. Tied ones stay tied."""
-    replaced = {tensor: replace(tensor) for tensor in tensors_of(model)}
+    replaced = {tensor: replacement(tensor) for tensor in tensors_of(model)}
     for module in model.modules():
         for members in (module.named_parameters, module.named_buffers):
             for name, tensor in [*members(recurse=False, remove_duplicate=False)]:
                 setattr(module, name, replaced[tensor])
+
+
+def compute_buffers(model: Any, buffers: Collection[Tensor]) -> None:
+    """Compute buffers of an empty model that no file holds, such as rotary frequencies."""
+    cpu = torch.device("cpu")
+    replace_tensors(model, lambda each: placeholder(each, cpu).clone() if each in buffers else each)
+    with seeded(0, "buffers"):
+        model.initialize_weights()
 
 
 def placeholder(like: Tensor, device: torch.device) -> Tensor:

@@ -19,6 +19,11 @@ from torch import Tensor
 
 from coterie.data.pretrained.errors import check_weights, contradiction
 from coterie.data.pretrained.weights_files import TensorInfo
+from coterie.errors import JobError, quoted
+from coterie.llm.frozen import kept_exactly
+from coterie.llm.quantized import BITSANDBYTES, Quantization, check_readable
+from coterie.llm.quantized_files import PackedWeight, packed_weights, unpacked_names
+from coterie.llm.quantized_matrix import transposed
 
 
 @dataclass
@@ -27,14 +32,66 @@ class StoredGroup:
 
     target: str
     converter: Any = None
-    sources: dict[str, str | None] = field(default_factory=dict)  # name to the pattern it matched
+    members: dict[str, str | None] = field(default_factory=dict)  # name to the pattern it matched
+    packed: dict[str, PackedWeight] = field(default_factory=dict)  # the quantized members
+
+    @property
+    def sources(self) -> list[str]:
+        """The names of the tensors in the files, which include the scales of quantized ones."""
+        return [
+            source
+            for name in self.members
+            for source in (self.packed[name].parts.values() if name in self.packed else [name])
+        ]
 
     def load(self, model: Any, read: Callable[[str], Tensor]) -> dict[str, Tensor]:
-        """Read the tensors, and return them under the names of the model's state dict."""
+        """Read the tensors, and return them under the names of the model's state dict.
+
+        A quantized weight is returned as a `FrozenWeight` in float32.
+        """
+        if not self.packed:
+            return self._convert(model, read)
+        source = model.config.name_or_path
+        try:
+            found = self._convert(model, lambda name: self.read_member(model, read, name))
+        except (RuntimeError, ValueError, KeyError) as error:
+            reason = f"the quantized {self.target} cannot be read ({quoted(error):.200})"
+            raise contradiction(source, reason) from error
+        shapes = [(name, each.shape, _tensor(model, name).shape) for name, each in found.items()]
+        check_weights(source, mismatched=[each for each in shapes if each[1] != each[2]])
+        return {name: kept_exactly(each) for name, each in found.items()}
+
+    def read_member(self, model: Any, read: Callable[[str], Tensor], name: str) -> Tensor:
+        """Return one member as a checkpoint in floating point would store it."""
+        if name not in self.packed:
+            return read(name)
+        weight = self.packed[name].read(read)
+        return transposed(weight) if self.is_transposed(model) else weight
+
+    def is_transposed(self, model: Any) -> bool:
+        """Return whether bitsandbytes has turned a `Conv1D` of GPT-2 into a linear layer."""
+        from transformers.pytorch_utils import Conv1D
+
+        is_bnb = any(each.quantization.method == BITSANDBYTES for each in self.packed.values())
+        return is_bnb and isinstance(model.get_submodule(self.target.rpartition(".")[0]), Conv1D)
+
+    def describe(self, model: Any, index: Mapping[str, TensorInfo]) -> dict[str, Tensor]:
+        """Return the result of `load` on the meta device, without reading anything."""
+        order = -1 if self.is_transposed(model) else 1
+
+        def empty(name: str) -> Tensor:
+            if name not in self.packed:
+                return torch.empty(index[name][1], device="meta")
+            width = _tensor(model, self.target).shape[::order][-1]
+            return torch.empty(self.packed[name].shape(index, width)[::order], device="meta")
+
+        return self._convert(model, empty)
+
+    def _convert(self, model: Any, read: Callable[[str], Tensor]) -> dict[str, Tensor]:
         if self.converter is None:
-            return {self.target: read(next(iter(self.sources)))}
+            return {self.target: read(next(iter(self.members)))}
         converter = copy.deepcopy(self.converter)
-        for name, pattern in self.sources.items():
+        for name, pattern in self.members.items():
             converter.add_tensor(self.target, name, pattern, functools.partial(read, name))
         found = converter.convert(self.target, model=model, config=model.config)
         return {name: each[0] if isinstance(each, list) else each for name, each in found.items()}
@@ -43,16 +100,27 @@ class StoredGroup:
 def stored_groups(model: Any, stored_names: Iterable[str]) -> list[StoredGroup]:
     """Group stored tensors by the parameter that they belong to, and omit the unused ones."""
     state, rules = model.state_dict(), _conversion_rules(model)
-    names = sorted(stored_names, key=_natural_order)  # experts are stacked in this order
+    names, quantization = list(stored_names), stored_quantization(model)
+    check_readable(model.config.name_or_path, quantization, "split")
+    packed = packed_weights(names, quantization)
     groups: dict[str, StoredGroup] = {}
-    for name in names:
+    # Experts are stacked in this order.
+    for name in sorted(unpacked_names(names, packed), key=_natural_order):
         renamed, converter, pattern = _apply(rules, name)
         target = _find(renamed, state, model.base_model_prefix)
         if target is None:
             target, converter = _find(name, state, model.base_model_prefix), None
         if target is not None:
-            groups.setdefault(target, StoredGroup(target, converter)).sources[name] = pattern
+            group = groups.setdefault(target, StoredGroup(target, converter))
+            group.members[name] = pattern
+            if name in packed:
+                group.packed[name] = packed[name]
     return [*groups.values()]
+
+
+def stored_quantization(model: Any) -> Quantization | None:
+    """Return the format of the checkpoint for which `empty_model` has built a model."""
+    return getattr(model, "stored_quantization", None)
 
 
 def check_stored(
@@ -64,8 +132,10 @@ def check_stored(
     found: dict[str, Tensor] = {}
     for group in stored_groups(model, index):
         if state[group.target] in needed:
+            if state[group.target].is_floating_point():
+                _check_scales(source, group, index)
             try:
-                found |= group.load(model, lambda name: torch.empty(index[name][1], device="meta"))
+                found |= group.describe(model, index)
             except (RuntimeError, ValueError) as error:
                 raise contradiction(source, f"the parts of {group.target} do not fit") from error
     missing = needed - {state[name] for name in found}  # Tied weights need only one of their names.
@@ -78,6 +148,22 @@ def check_stored(
             if each.shape != state[n].shape
         ],
     )
+
+
+def _check_scales(source: str, group: StoredGroup, index: Mapping[str, TensorInfo]) -> None:
+    for name in sorted(group.members.keys() - group.packed.keys()):
+        if index[name][0].itemsize == 1 and index[name][0] != torch.bool:
+            raise JobError(
+                f"{source} stores {name} in 8 bits or fewer, but not in a known layout of "
+                "bitsandbytes, FP8 or MXFP4. Check `quantization_config` in its config.json, or "
+                "choose the original model."
+            )
+
+
+def _tensor(model: Any, name: str) -> Tensor:
+    module, _, attribute = name.rpartition(".")
+    tensor: Tensor = getattr(model.get_submodule(module), attribute)
+    return tensor
 
 
 def _conversion_rules(model: Any) -> list[Any]:
