@@ -33,7 +33,7 @@ TOKENS = torch.arange(10, 22)[None]
 CASES = [
     *[("qwen3", kind) for kind in ("nf4", "nf4-double", "fp4", "int8", "fp8-block", "fp8-tensor")],
     ("qwen3-moe", "fp8-block"),
-    ("qwen3.5-moe", "fp8-block"),
+    ("qwen3.5", "fp8-block"),
     ("gpt-oss", "mxfp4"),
 ]
 
@@ -77,13 +77,11 @@ def test_whole_and_split_models_have_the_values_and_gradients_of_transformers(
         assert isinstance(found, FrozenWeight) == (tensor in bits)
         if tensor in bits:
             assert torch.equal(shard.get_parameter(name), values), name
-            assert 8 * found.stored_bytes / found.numel() == pytest.approx(bits[tensor], rel=0.15)
+            assert bits[tensor] <= 8 * found.stored_bytes / found.numel() <= bits[tensor] + 1.5
     needed = stored_names(source, whole, weights.index)
     assert all(name in needed for name in weights.index if ".layers." in name and "mtp" not in name)
     monkeypatch.delattr(FrozenWeight, "dense")
-    tuned = adapted(model.to("cpu", torch.bfloat16).float() if kind == "nf4" else model)
-    if kind == "nf4":  # The conversion has rounded only the rotary frequencies.
-        expected = expected.bfloat16().float()
+    tuned = adapted(model.to("cpu", torch.float64).float())
     tuned.state_dict()
     torch.testing.assert_close(gradients(tuned), gradients(adapted(expected)))
 
@@ -116,6 +114,12 @@ def test_the_last_blocks_in_fp8_may_be_partial():
     )
     assert torch.equal(found[16:, 32:], codes[16:, 32:].float() * scales[1, 2])
     assert torch.equal(found[15, :16], codes[15, :16].float() * scales[0, 0])
+
+
+def test_each_expert_of_a_stack_in_fp8_has_its_own_scale():
+    codes, scales = fp8(torch.randn(3, 8, 4), None)
+    found = read({"a.up_proj": codes, "a.up_proj_scale_inv": scales}, "fp8")
+    assert torch.equal(found, codes.float() * scales)
 
 
 def test_a_table_in_several_parts_is_looked_up_without_a_copy(monkeypatch):
