@@ -96,7 +96,7 @@ def test_a_response_is_not_mistaken_for_a_part_of_the_end_token(tmp_path):
 
 
 def test_a_template_that_drops_the_text_is_refused(tmp_path):
-    tokenizer = byte_tokenizer(CHATML.replace("m.content", "m.content[0].text"))
+    tokenizer = byte_tokenizer(CHATML.replace("m.content", "m.text"))
     with pytest.raises(JobError, match="leaves out the text"):
         tokenize_file(write(tmp_path, chat("Why?", "Because.")), tokenizer, 200)
 

@@ -45,6 +45,7 @@ class Options(TypedDict, total=False):
     columns: Mapping[str, str]
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
+    template_options: Mapping[str, JsonValue]
     seed: int
     bits: Literal[32, 16, 8, 4]
     trust_remote_code: bool
@@ -87,6 +88,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         columns: Your own names for the parts of a record, such as `{"prompt": "ticket"}`.
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
         ignore: The fields that have no meaning for training.
+        template_options: The options of the chat template, such as `{"enable_thinking": False}`.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
         show: A function that is called with each event, instead of showing progress on the screen.
@@ -131,6 +133,8 @@ def _command_options(given: dict[str, Any]) -> FinetuneOptions:
     given["columns"] = [f"{role}={name}" for role, name in given.get("columns", {}).items()]
     for key in given.keys() & {"keep", "ignore"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
+    options = given.get("template_options", {})
+    given["template_options"] = [f"{name}={write_inline(value)}" for name, value in options.items()]
     if "speeds" in given:
         given["speeds"] = ",".join(map(str, given["speeds"]))
     if not isinstance(given.get("resume", False), bool):

@@ -6,12 +6,24 @@ import operator
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from datetime import date
+from typing import Annotated, Final, Literal
+
+from pydantic import Field, StrictBool, StrictInt, StrictStr
 
 from coterie.errors import JobError
 
 ColumnRole = Literal["messages", "prompt", "context", "response", "system", "tools", "text"]
-DATA_VERSION: Final = 2
+DATA_VERSION: Final = 3
+OptionValue = bool | int | float | str | list[str]
+TemplateOptions = dict[
+    Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")],
+    StrictBool
+    | StrictInt
+    | Annotated[float, Field(strict=True, allow_inf_nan=False)]
+    | StrictStr
+    | list[StrictStr],
+]
 
 _CONDITION = re.compile(r"\s*([^<>=!]*[^<>=!\s])\s*(>=|<=|!=|==?|>|<)\s*([^<>=\s].*?)\s*")
 _DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")  # 1,234 can be read in two ways.
@@ -26,6 +38,8 @@ class ChatOptions:
     keep: Sequence[str] = ()
     ignore: Sequence[str] = ()
     data_version: int = DATA_VERSION
+    has_former_prompts: bool = False  # as runs with a `data_version` below 3 were trained
+    template_date: date | None = None
 
 
 DEFAULT_OPTIONS = ChatOptions()

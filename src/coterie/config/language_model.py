@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import date
 from typing import Annotated, Final, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, PlainSerializer, field_validator, model_validator
 
-from coterie.config.chat_options import ChatOptions, ColumnRole, Condition
+from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, TemplateOptions
 from coterie.config.fields import Flag, JobSection, Positive, with_short_form
+from coterie.errors import JobError
 
 MODEL_VERSION: Final = 2
 
@@ -74,10 +76,17 @@ class LanguageModelSpec(JobSection):
     """The conditions that a response must meet to be trained on, such as `rating>=4`."""
     ignore: list[Name] = Field(default_factory=list)
     """The fields that have no meaning for training, such as a `label` that names a topic."""
-    data_version: Literal[1, 2] | None = None
-    """With 2, responses that are marked as bad are skipped, and duplicates stay on one side of the
-    validation split. With 1, marks only cause a warning. A new run uses 2 by default, and a resumed
-    run keeps its version."""
+    template_options: TemplateOptions = Field(default_factory=dict)
+    """The options of the model's chat template, such as `{enable_thinking: false}`. The trained
+    model is served with them too. Switches that you do not set are chosen to suit the data."""
+    template_date: Annotated[date, PlainSerializer(date.isoformat)] | None = None
+    """The date in the examples, if the chat template writes one. A run sets it to the day on which
+    it starts, so that its examples never change."""
+    data_version: Literal[1, 2, 3] | None = None
+    """The rules by which records become examples. With 1, responses that are marked as bad only
+    cause a warning, and duplicates may be on both sides of the validation split. With 1 and 2, the
+    examples of a thinking model may differ from its served prompts. A new run uses 3 by default,
+    and a resumed run keeps its version."""
     model_version: Literal[1, 2] | None = None
     """With 2, the model is the class that its checkpoint names, and its encoders stay frozen. With
     1, it is the text-only class, and LoRA adapts what PEFT calls `all-linear`. A new run uses 2 by
@@ -112,7 +121,9 @@ class LanguageModelSpec(JobSection):
     def chat_options(self) -> ChatOptions:
         """The keys that say how records are read."""
         version = self.data_version or 1  # Only the runs of earlier releases have none.
-        return ChatOptions(self.columns, self.keep, self.ignore, version)
+        return ChatOptions(
+            self.columns, self.keep, self.ignore, version, version < 3, self.template_date
+        )
 
     def as_stored(self) -> LanguageModelSpec:
         """Complete a section that a run has stored. Runs before 0.8 state no version or targets."""
@@ -120,6 +131,26 @@ class LanguageModelSpec(JobSection):
         if lora and not lora.targets and version == 1:
             lora = lora.model_copy(update={"targets": lora.modules or "all-linear"})
         return self.model_copy(update={"model_version": version, "lora": lora})
+
+    def with_prompts(self, resumed: LanguageModelSpec | None, today: date) -> LanguageModelSpec:
+        """Fix the template's date for a new run, or take the date and options of a resumed one."""
+        if resumed is None:
+            return self.model_copy(update={"template_date": self.template_date or today})
+        kept = {
+            "template_options": resumed.template_options,
+            "template_date": resumed.template_date,
+        }
+        options = {**resumed.template_options, **self.template_options}
+        if options != resumed.template_options or self.template_date not in (
+            None,
+            resumed.template_date,
+        ):
+            raise JobError(
+                "`task.template_options` and `task.template_date` cannot change when a run "
+                "resumes, because the model has learned its prompts. Remove them, or start a new "
+                "run."
+            )
+        return self.model_copy(update=kept)
 
     @property
     def scores(self) -> tuple[str, ...]:

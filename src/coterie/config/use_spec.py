@@ -8,6 +8,7 @@ from typing import Literal
 
 from pydantic import PositiveInt, model_validator
 
+from coterie.config.chat_options import TemplateOptions
 from coterie.config.fields import CallableRef, JobSection
 from coterie.errors import JobError
 
@@ -53,6 +54,9 @@ class UseSpec(JobSection):
     chat_template: bool | None = None
     """Whether a language model gets a text as a user's message (`true`) or continues it (`false`).
     By default, it gets a message if its tokenizer has a chat template."""
+    template_options: TemplateOptions | None = None
+    """The options of a language model's chat template, such as `{enable_thinking: false}`. The
+    defaults are those that the model was trained with."""
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:

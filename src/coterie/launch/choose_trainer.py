@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -242,7 +243,9 @@ def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
         return job
     meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
     resumed = meta.get("job", {}).get("task")
-    spec = pinned(job.task, job.root, resumed)
+    is_continued = resumed and resumed.get("kind") == job.task.kind
+    before = LanguageModelSpec.model_validate(resumed) if is_continued else None
+    spec = pinned(job.task, job.root, resumed).with_prompts(before, date.today())
     import_torch()
     from coterie.llm.quantized_model import check_base
     from coterie.llm.trained_weights import with_targets

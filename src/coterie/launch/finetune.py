@@ -6,6 +6,7 @@ import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,14 @@ from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
 from coterie.llm.chat_examples import IGNORED, ChatExamples, load_job_examples
-from coterie.llm.chat_template import PLAIN_TEMPLATE, end_of_turn, render_prompt
+from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn, render_prompt
 from coterie.llm.chats import Chat
+from coterie.llm.example_text import Part, example_parts
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -62,6 +65,7 @@ class FinetuningJob:
     notes: tuple[str, ...]
     sample: Sample
     tokenizer: Any
+    example: list[Part]  # the first training example
 
 
 def names_in_job(source: DataSource) -> str | list[str]:
@@ -87,18 +91,24 @@ def finetuning_job(
     name: str,
     task: Mapping[str, Any],
     overrides: Sequence[str],
-    data_version_of: Callable[[Job], int] = lambda job: DATA_VERSION,
+    resumed_task_of: Callable[[Job], LanguageModelSpec | None] = lambda job: None,
 ) -> FinetuningJob:
     """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    from coterie.llm.quantized_model import check_base
     from coterie.llm.trained_weights import describe_trained
 
     job, spec, has_limit = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
     max_length = _max_length(spec, config)
     lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
-    if (version := data_version_of(_draft(name, task, lr, overrides)[0])) > 1:
+    resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
+    if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
-    data = load_job_examples(_draft(name, task, lr, overrides)[1], job.root, tokenizer, max_length)
+    spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())
+    check_base(spec, job.root, is_resumed=resumed is not None)
+    data = load_job_examples(spec, job.root, tokenizer, max_length)
+    if options := (spec if resumed else data).template_options:
+        task = {**task, "template_options": dict(options)}
     steps_per_epoch = math.ceil(len(data.train) / job.batch)
     until = job.until if has_limit else {}
     default = {} if until.keys() & {"epochs", "steps", "minutes"} else _epochs(steps_per_epoch)
@@ -106,13 +116,14 @@ def finetuning_job(
     num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
     values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
     values["batch"] = min(DEFAULT_BATCH, len(data.train))
-    description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
+    description = _describe(data, max_length, tokenizer, spec.template_date)
     description.append(describe_trained(spec, job.root))
     if spec.lora is not None and data.sample.messages:
-        description += _end_token_warning(config, tokenizer)
-    return FinetuningJob(
-        values, description, data.notes, Sample.of(data.sample, tokenizer), tokenizer
-    )
+        description += _end_token_warning(
+            stop_token_ids(*locate(spec, job.root)), config, tokenizer
+        )
+    sample, example = Sample.of(data.sample, tokenizer), example_parts(tokenizer, data.train[0])
+    return FinetuningJob(values, description, data.notes, sample, tokenizer, example)
 
 
 def _job_values(
@@ -184,22 +195,26 @@ def _max_length(spec: LanguageModelSpec, config: Any) -> int:
     return min(spec.max_length, context)
 
 
-def _describe(data: ChatExamples, max_length: int, has_plain_template: bool) -> list[str]:
+def _describe(data: ChatExamples, max_length: int, tokenizer: Any, day: date | None) -> list[str]:
     num_labels = sum(int((each["labels"][1:] != IGNORED).sum()) for each in data.train)
     lines = [
         f"Examples: {len(data.train):,} for training and {len(data.validation):,} for validation, "
         f"{data.num_truncated:,} truncated to {max_length:,} tokens.",
         f"An epoch has {data.num_tokens:,} tokens, of which {num_labels:,} count towards the loss.",
     ]
-    if has_plain_template:
+    if tokenizer.chat_template == PLAIN_TEMPLATE:
         lines.append('The model has no chat template, so turns start with "User:" or "Assistant:".')
-    return lines
+    if day and data.sample.messages and ChatTemplate(tokenizer).writes_date():
+        lines.append(
+            f"The chat template writes the date. The examples keep {day}, and served prompts have "
+            "the current date."
+        )
+    return [*lines, *data.choice]
 
 
-def _end_token_warning(config: Any, tokenizer: Any) -> list[str]:
+def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list[str]:
     """Warn about an end token whose embedding may be untrained, since LoRA leaves it frozen."""
-    configured = getattr(config, "eos_token_id", None)
-    known = configured if isinstance(configured, list) else [configured]
+    known = [*stop_ids, *listed_ids(getattr(config, "eos_token_id", None))]
     token = end_of_turn(tokenizer)
     if token in (None, tokenizer.eos_token) or tokenizer.convert_tokens_to_ids(token) in known:
         return []

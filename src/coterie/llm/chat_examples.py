@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Hashable, Sequence
-from dataclasses import asdict, dataclass, field
-from functools import partial
+from collections.abc import Collection, Hashable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from datetime import date
+from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypedDict
@@ -17,13 +19,19 @@ from numpy.typing import NDArray
 from coterie.config.chat_options import DEFAULT_OPTIONS, ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.data_file import DataFile
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
 from coterie.data.progress import progress
 from coterie.data.sources import Data, DataSource, files_of, reading
-from coterie.llm.chat_template import (
-    PLAIN_TEMPLATE,
-)
+from coterie.errors import JobError
+from coterie.llm.chat_endings import Endings
+from coterie.llm.chat_responses import ServedTurns
+from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat_tokens import Record, TokenizedFile, size_of
 from coterie.llm.chats import Chat, read_chats
+from coterie.llm.choose_options import choose_options, sample_responses
+from coterie.llm.former_rendering import FormerTurns
+from coterie.llm.template_options import Options, bind_options, check_options, describe
 from coterie.llm.token_cache import Arrays, cached_arrays
 from coterie.llm.validation_split import held_out_records
 
@@ -46,6 +54,8 @@ class ChatExamples:
     notes: tuple[str, ...]
     num_truncated: int
     sample: Chat  # the first held-out record, for comparing responses before and after training
+    template_options: Options = field(default_factory=dict)  # those of the job and the chosen ones
+    choice: tuple[str, ...] = ()  # a sentence about the chosen options, if there are any
 
     @property
     def num_tokens(self) -> int:
@@ -59,7 +69,18 @@ def load_job_examples(
     """Call `load_examples` with the keys of a job."""
     train, given = DataSource.of(spec.train, root), spec.validation
     validation = DataSource.of(given, root) if isinstance(given, str | list) else given
-    return load_examples(train, tokenizer, max_length, validation, spec.chat_options)
+    options, model = spec.chat_options, locate(spec, root)
+    if not options.has_former_prompts:
+        add_processor_template(tokenizer, *model)
+    return load_examples(
+        train,
+        tokenizer,
+        max_length,
+        validation,
+        options,
+        spec.template_options,
+        stop_token_ids(*model),
+    )
 
 
 def load_examples(
@@ -68,52 +89,75 @@ def load_examples(
     max_length: int,
     validation: float | Data | None = None,
     options: ChatOptions = DEFAULT_OPTIONS,
+    template_options: Options | None = None,
+    stop_ids: Collection[int] = (),
 ) -> ChatExamples:
     """Read and tokenize a file, and split it in the same way on every machine, with a cache.
 
-    If the file has conversations and the tokenizer has no chat template, the tokenizer is given
-    `PLAIN_TEMPLATE`, so that it is saved with the template that the model is trained on.
+    The tokenizer is left with the template that the model is trained on. That is its own, bound to
+    `template_options` and to those chosen for the data, or else `PLAIN_TEMPLATE`.
 
-    Args:
-        path: The conversations or texts.
-        tokenizer: The model's tokenizer.
-        max_length: The largest number of tokens in an example.
-        validation: The fraction of the records to hold out, or a file of validation records. By
-            default, 5 % of the records are held out, but at most 200.
-        options: How the records are read.
+    `validation` is the fraction of the records to hold out, or a file of validation records. By
+    default, 5 % are held out, but at most 200. `stop_ids` are those of the generation config.
 
     Raises:
         JobError: If a file cannot be read, has a bad record, or has nothing to train on.
     """
+    check_options(tokenizer, given := dict(template_options or {}))
     files = files_of(path)
     num_train_files, fraction = len(files), None if isinstance(validation, Data) else validation
     if isinstance(validation, Data):
         files = [*files, *files_of(validation)]
-    reader = _Reader(files, tokenizer, max_length, options)
-    settings = [max_length, num_train_files, fraction, asdict(options)]
-    arrays = cached_arrays(
-        files, tokenizer, settings, partial(reader.split, num_train_files, fraction)
-    )
+    reader = _Reader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
+    settings = [max_length, num_train_files, fraction, asdict(reader.options), sorted(stop_ids)]
+    compute = partial(reader.split, num_train_files, fraction)
+    arrays = cached_arrays(files, tokenizer, [*settings, sorted(given.items())], compute)
     about, examples = json.loads(arrays["about"].tobytes()), _examples(arrays)
+    if (used := about["template_options"]) != given:  # `finetune` writes them into its job.
+        cached_arrays(files, tokenizer, [*settings, sorted(used.items())], lambda: arrays)
     if about["has_conversations"] and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
+    bind_options(tokenizer, used)
     return ChatExamples(
         examples[: about["num_train"]],
         examples[about["num_train"] :],
         tuple(f"{path if n is None else files[n]}: {note}" for n, note in about["notes"]),
         about["num_truncated"],
         Chat(**about["sample"]),
+        used,
+        _describe_choice({name: value for name, value in used.items() if name not in given}),
     )
 
 
 def tokenize_file(
-    path: Data, tokenizer: Any, max_length: int, options: ChatOptions = DEFAULT_OPTIONS
+    path: Data,
+    tokenizer: Any,
+    max_length: int,
+    options: ChatOptions = DEFAULT_OPTIONS,
+    stop_ids: Collection[int] = (),
 ) -> tuple[list[Example], list[str]]:
-    """Return all examples of a file, and warnings about it."""
+    """Return all examples of a file with the tokenizer's template as it is, and warnings."""
     files = files_of(path)
-    reader = _Reader(files, tokenizer, max_length, options)
+    reader = _Reader(files, tokenizer, max_length, options, stop_ids)
     examples = _examples(_joined(reader.read(range(len(files)))))
     return examples, [f"{path if n is None else files[n]}: {note}" for n, note in reader.notes]
+
+
+def _dated(options: ChatOptions, tokenizer: Any) -> ChatOptions:
+    """Keep the date only if the template can read it, so that other tokens stay in the cache."""
+    is_read = "strftime_now" in str(tokenizer.chat_template)
+    return replace(
+        options, template_date=options.template_date or date.today() if is_read else None
+    )
+
+
+def _describe_choice(chosen: Options) -> tuple[str, ...]:
+    text = (
+        f"The chat template gets {describe(chosen)} in training and serving, because the data's "
+        "responses then follow the prompt. Override that with --template-option, or with "
+        "`task.template_options` in the job."
+    )
+    return (text,) if chosen else ()
 
 
 @dataclass
@@ -122,27 +166,66 @@ class _Reader:
     tokenizer: Any
     max_length: int
     options: ChatOptions
+    stop_ids: Collection[int]
+    template_options: Options = field(default_factory=dict)
     # Notes have the number of their file, because another job may reach it by another path.
     notes: list[tuple[int | None, str]] = field(default_factory=list)
     num_truncated: int = 0
     has_conversations: bool = False
 
+    @property
+    def template(self) -> ChatTemplate:
+        return ChatTemplate(self.tokenizer, self.template_options, self.options.template_date)
+
+    @cached_property
+    def endings(self) -> Endings:
+        return Endings(self.template, self.stop_ids)
+
     def read(self, numbers: range, is_training: bool = False) -> list[Record]:
+        contents = self._read_chats(numbers, is_training)
+        if conversations := [c for chats in contents.values() for c in chats if c.messages]:
+            self.has_conversations = True
+            self.tokenizer.chat_template = self.tokenizer.chat_template or PLAIN_TEMPLATE
+            if is_training:
+                self._suit_template(conversations)
         records: list[Record] = []
-        for number in numbers:
-            path, is_required = self.files[number], number == numbers[-1] and not records
-            chats, notes = read_chats(path, self.options, is_training, is_required)
-            self.notes += [(number, note) for note in notes]
-            if not chats:
-                continue
+        for number, chats in contents.items():
+            path, endings = (
+                self.files[number],
+                None if self.options.has_former_prompts else self.endings,
+            )
             size = sum(map(size_of, chats))
             with reading(path), progress(f"Tokenizing {path}", size) as advance:
-                data = TokenizedFile(chats, self.tokenizer, self.max_length, advance)
+                data = TokenizedFile(chats, self.template, endings, self.max_length, advance)
             records += data.records
             self.notes += [(number, note) for note in data.notes()]
             self.num_truncated += len(data.truncated)
-            self.has_conversations |= any(chat.messages for chat in chats)
         return records
+
+    def _read_chats(self, numbers: range, is_training: bool) -> dict[int, list[Chat]]:
+        contents: dict[int, list[Chat]] = {}
+        for number in numbers:
+            is_required = number == numbers[-1] and not contents
+            chats, notes = read_chats(self.files[number], self.options, is_training, is_required)
+            self.notes += [(number, note) for note in notes]
+            if chats:
+                contents[number] = chats
+        return contents
+
+    def _suit_template(self, chats: Sequence[Chat]) -> None:
+        """Choose the template's options. A former `data_version` only gets a warning instead."""
+        chosen = choose_options(self.template, self.endings, chats)
+        if not self.options.has_former_prompts:
+            self.template_options = {**self.template_options, **chosen}
+            return
+        former, served = FormerTurns(self.template), ServedTurns(self.template, self.endings)
+        with suppress(JobError):  # Tokenizing reports it, with the place of the record.
+            if chosen or any(former(*each) != served(*each) for each in sample_responses(chats)):
+                note = (
+                    "With this chat template, responses are not trained as the model is served. "
+                    "Set `task.data_version` to 3 in a new run."
+                )
+                self.notes.append((None, note))
 
     def split(self, num_train_files: int, fraction: float | None) -> Arrays:
         """Read all files, and return the training examples followed by the held-out ones."""
@@ -161,6 +244,7 @@ class _Reader:
             "num_truncated": self.num_truncated,
             "has_conversations": self.has_conversations,
             "sample": asdict(sample),
+            "template_options": self.template_options,
         }
         encoded = np.frombuffer(json.dumps(about, default=str).encode(), np.uint8)
         return {**_joined([*train, *held_out]), "about": encoded}
@@ -178,7 +262,7 @@ class _Reader:
         train = [record for n, record in enumerate(records) if n not in chosen]
         held_out = [records[n] for n in sorted(chosen)]
         if not is_grouped:
-            self._report_overlap(train, held_out, "Set `task.data_version` to 2 in a new run.")
+            self._report_overlap(train, held_out, "Set `task.data_version` to 3 in a new run.")
         return train, held_out
 
     def _report_overlap(self, train: list[Record], held_out: list[Record], remedy: str) -> None:

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import date
+from functools import lru_cache, partial
+from typing import Any, Literal
 
 from coterie.errors import JobError, quoted
 
 Message = Mapping[str, Any]
 Tools = Sequence[Mapping[str, Any]] | None
+ContentForm = Literal["text", "parts", "none"]
 
+NO_TOOLS = (
+    "The model's chat template does not support tools. Remove `tools` and `tool_calls`, or use a "
+    "model that supports them."
+)
 ROLES = ("system", "user", "assistant", "tool")
 # For base models. It adds no tokens, whose embeddings a LoRA adapter could not learn.
 PLAIN_TEMPLATE = (
@@ -22,8 +31,157 @@ PLAIN_TEMPLATE = (
     "{% endfor %}"
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
-_PROBE = ({"role": "user", "content": "Question"}, {"role": "assistant", "content": "Answer"})
+REASONING_FIELDS = ("reasoning_content", "thinking", "reasoning")
+# These texts stand for the parts of a message in the conversations that probe a template.
+ANSWER, REASONING = "CoterieAnswer", "CoterieReasoning"
+QUESTION: Message = {"role": "user", "content": "CoterieQuestion"}
+PLAIN_RESPONSE: Message = {"role": "assistant", "content": ANSWER}
+REASONED_RESPONSE: Message = {**PLAIN_RESPONSE, **dict.fromkeys(REASONING_FIELDS, REASONING)}
+
 _SURROGATE = re.compile("[\ud800-\udfff]")
+_content_forms: dict[str, ContentForm] = {}  # by the source of a template
+
+
+@dataclass(frozen=True)
+class ChatTemplate:
+    """A tokenizer's chat template, or `PLAIN_TEMPLATE` if it has none, with its variables."""
+
+    tokenizer: Any
+    variables: Mapping[str, Any] = field(default_factory=dict)
+    day: date | None = None  # the date that the template sees, or None for today
+
+    def with_variables(self, variables: Mapping[str, Any]) -> ChatTemplate:
+        """Return the template with more variables, which replace those of the same name."""
+        return replace(self, variables={**self.variables, **variables})
+
+    def writes_date(self) -> bool:
+        """Return whether prompts depend on the day on which they are rendered."""
+        first, second = (replace(self, day=date(2000 + n, n, n)) for n in (1, 2))
+        return first.probe([QUESTION], None, True) != second.probe([QUESTION], None, True)
+
+    def prompt(self, messages: Sequence[Message], tools: Tools) -> str:
+        """Return the text after which the model generates the assistant's next message."""
+        text = self.text(messages, tools, is_prompt=True)
+        self.check_roles(messages, tools, text)
+        self.check_tools(messages, tools, text, is_prompt=True)
+        return text
+
+    def text(self, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
+        """Render checked messages, or raise JobError if the template refuses them."""
+        form = self._content_form()
+        text = self._apply(
+            [*map(_with_parts, messages)] if form == "parts" else messages, tools, is_prompt
+        )
+        if form == "none" and messages[-1]["content"].strip() not in text:
+            raise JobError(
+                "The model's chat template leaves out the text of messages. Use a model for text."
+            )
+        return check_text(text, "The conversation")
+
+    def probe(
+        self, messages: Sequence[Message], tools: Tools = None, is_prompt: bool = False
+    ) -> str:
+        """Render a made-up conversation, or return "" if the template refuses it."""
+        try:
+            return self.text(messages, tools, is_prompt)
+        except JobError:
+            return ""
+
+    def check_roles(self, messages: Sequence[Message], tools: Tools, prompt: str) -> None:
+        """Raise JobError if the rendered `prompt` leaves out a system message or a tool result."""
+        for role in ("system", "tool"):
+            positions = [n for n, message in enumerate(messages) if message["role"] == role]
+            # Checking every message would take quadratic time.
+            for position in (*positions[:1], *positions[1:][-1:]):
+                if messages[position]["content"].strip() in prompt:
+                    continue
+                changed = [*messages]  # The template may only have reformatted the text.
+                changed[position] = {**messages[position], "content": "Another text"}
+                if prompt == self.probe(changed, tools, is_prompt=True):
+                    raise JobError(
+                        f"The model's chat template leaves out message {position + 1}, which has "
+                        f"the role `{role}`. Move its text into a user's message."
+                    )
+
+    def check_tools(
+        self, messages: Sequence[Message], tools: Tools, text: str, is_prompt: bool
+    ) -> None:
+        """Raise JobError if the rendered `text` leaves out the tools or the tool calls."""
+        without_calls = [without_fields(each, ["tool_calls"]) for each in messages]
+        if tools and text == self.probe(messages, None, is_prompt):
+            raise JobError(NO_TOOLS)
+        if without_calls != list(messages) and text == self.probe(without_calls, tools, is_prompt):
+            raise JobError(NO_TOOLS)
+
+    def _content_form(self) -> ContentForm:
+        """Find out whether the template reads a message's text as a string or as parts."""
+        source, probe = str(self.tokenizer.chat_template), (QUESTION, PLAIN_RESPONSE)
+        if source not in _content_forms:
+            found: ContentForm = "none"
+            forms: dict[ContentForm, Any] = {"parts": [*map(_with_parts, probe)], "text": probe}
+            for form, messages in forms.items():
+                with suppress(JobError):
+                    text = ChatTemplate(self.tokenizer)._apply(messages, None, is_prompt=False)
+                    found = form if ANSWER in text and QUESTION["content"] in text else found
+            _content_forms[source] = found
+        return _content_forms[source]
+
+    def _apply(self, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
+        from jinja2 import TemplateError
+
+        apply = partial(
+            self.tokenizer.apply_chat_template,
+            tools=list(tools) if tools else None,
+            add_generation_prompt=is_prompt,
+            tokenize=False,
+            **self.variables,
+        )
+        try:
+            apply = partial(apply, chat_template=self._source(tools))
+            try:
+                return str(apply(list(messages)))
+            except TypeError:  # Some templates join the arguments of a call to other strings.
+                return str(apply([*map(_with_encoded_arguments, messages)]))
+        except (TemplateError, TypeError, ValueError, LookupError) as error:
+            raise JobError(
+                f"The model's chat template refuses the conversation ({quoted(error):.200}). "
+                "Change the messages, or use another model."
+            ) from None
+
+    def _source(self, tools: Tools) -> str:
+        if not self.tokenizer.chat_template:
+            return PLAIN_TEMPLATE
+        source: str = self.tokenizer.get_chat_template(None, tools or None)
+        return _on_day(source, self.day) if self.day else source
+
+
+@lru_cache(maxsize=8)
+def _on_day(source: str, day: date) -> str:
+    """Replace the template's clock by a macro, because its variables cannot be functions."""
+    text = "format"
+    for code in sorted(set(re.findall(r"%-?[A-Za-z]", source))):
+        with suppress(ValueError):  # The code may be the start of a statement instead.
+            text += f".replace({code!r}, {day.strftime(code)!r})"
+    return f"{{% macro strftime_now(format) %}}{{{{ {text} }}}}{{% endmacro %}}\n{source}"
+
+
+def _with_parts(message: Message) -> Message:
+    if not isinstance(message["content"], str):
+        return message
+    return {**message, "content": [{"type": "text", "text": message["content"]}]}
+
+
+def _with_encoded_arguments(message: Message) -> Message:
+    calls = []
+    for call in message.get("tool_calls", ()):
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        calls.append({**call, "function": {**call["function"], "arguments": arguments}})
+    return {**message, "tool_calls": calls} if calls else message
+
+
+def without_fields(message: Message, names: Collection[str]) -> Message:
+    """Return a copy of a message that lacks these fields."""
+    return {name: value for name, value in message.items() if name not in names}
 
 
 def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = None) -> list[int]:
@@ -32,83 +190,32 @@ def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = No
     Raises:
         JobError: If a message is malformed, or the template cannot express the conversation.
     """
-    checked = check_messages(messages)
-    text = render_text(tokenizer, checked, tools, is_prompt=True)
-    check_role_support(tokenizer, checked, tools, text)
-    check_tool_support(tokenizer, checked, tools, text, is_prompt=True)
-    return list(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
+    return encode(tokenizer, ChatTemplate(tokenizer).prompt(check_messages(messages), tools))
 
 
 def render_text(tokenizer: Any, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
     """Apply the tokenizer's chat template, or `PLAIN_TEMPLATE` if it has none."""
-    from jinja2 import TemplateError
-
-    try:
-        text = tokenizer.apply_chat_template(
-            list(messages),
-            tools=list(tools) if tools else None,
-            chat_template=None if tokenizer.chat_template else PLAIN_TEMPLATE,
-            add_generation_prompt=is_prompt,
-            tokenize=False,
-        )
-    except (TemplateError, TypeError, ValueError, LookupError) as error:
-        raise JobError(
-            f"The model's chat template refuses the conversation ({quoted(error):.200}). Change "
-            "the messages, or use another model."
-        ) from None
-    if messages[-1]["content"].strip() not in text:
-        if messages is _PROBE:
-            raise JobError(
-                "The model's chat template leaves out the text of messages, as some templates for "
-                "images do. Use a model for text."
-            )
-        render_text(tokenizer, _PROBE, None, is_prompt=False)  # It may only have been reformatted.
-    return check_text(text, "The conversation")
+    return ChatTemplate(tokenizer).text(messages, tools, is_prompt)
 
 
-def check_role_support(
-    tokenizer: Any, messages: Sequence[Message], tools: Tools, prompt: str
-) -> None:
-    """Raise JobError if the rendered `prompt` leaves out a system message or a tool's result."""
-    for role in ("system", "tool"):
-        positions = [n for n, message in enumerate(messages) if message["role"] == role]
-        # Checking every message would take quadratic time.
-        for position in (*positions[:1], *positions[1:][-1:]):
-            if messages[position]["content"].strip() in prompt:
-                continue
-            changed = [*messages]  # The template may only have reformatted the text.
-            changed[position] = {**messages[position], "content": "Another text"}
-            if prompt == render_text(tokenizer, changed, tools, is_prompt=True):
-                raise JobError(
-                    f"The model's chat template leaves out message {position + 1}, which has the "
-                    f"role `{role}`. Move its text into a user's message."
-                )
+def encode(tokenizer: Any, text: str) -> list[int]:
+    """Return the token ids of a rendered text, which already has its special tokens."""
+    return list(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
 
-def check_tool_support(
-    tokenizer: Any, messages: Sequence[Message], tools: Tools, text: str, is_prompt: bool
-) -> None:
-    """Raise JobError if the rendered `text` leaves out the tools or the tool calls."""
-    without_calls = [{k: v for k, v in each.items() if k != "tool_calls"} for each in messages]
-    if (tools and text == render_text(tokenizer, messages, None, is_prompt)) or (
-        without_calls != list(messages)
-        and text == render_text(tokenizer, without_calls, tools, is_prompt)
-    ):
-        raise JobError(
-            "The model's chat template does not support tools. Remove `tools` and `tool_calls`, "
-            "or use a model that supports them."
-        )
+def closing_tokens(tokenizer: Any) -> list[str]:
+    """Return the added tokens that the chat template writes after a response, in their order."""
+    ending = ChatTemplate(tokenizer).probe([QUESTION, PLAIN_RESPONSE]).rpartition(ANSWER)[2]
+    tokens = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()}
+    found = [token for token in tokens if token.strip() and token in ending]
+    return sorted(found, key=lambda token: (ending.index(token), -len(token)))
 
 
 def end_of_turn(tokenizer: Any) -> str | None:
     """Return the token with which the chat template ends a response, if there is one."""
-    try:
-        ending = render_text(tokenizer, _PROBE, None, is_prompt=False).rpartition("Answer")[2]
-    except JobError:
-        return None
-    tokens = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()}
-    found = [token for token in tokens if token.strip() and token in ending]
-    return min(found, key=lambda token: (ending.index(token), -len(token)), default=None)
+    reasoned = ChatTemplate(tokenizer).probe([QUESTION, REASONED_RESPONSE])
+    inside = reasoned.partition(REASONING)[2].partition(ANSWER)[0]  # The response goes on there.
+    return next((token for token in closing_tokens(tokenizer) if token not in inside), None)
 
 
 def end_token_ids(tokenizer: Any) -> set[int]:

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.llm.chat_rendering import Span, num_shared, render_chat
-from coterie.llm.chat_template import PLAIN_TEMPLATE, end_of_turn
+from coterie.llm.chat_endings import Endings
+from coterie.llm.chat_rendering import Span, Turns, render_chat
+from coterie.llm.chat_responses import ServedTurns
+from coterie.llm.chat_template import REASONING_FIELDS, ChatTemplate
 from coterie.llm.chats import Chat, note_fields, note_places
+from coterie.llm.former_rendering import FormerTurns
 from coterie.llm.long_text import tokenize_long_text
+from coterie.llm.prompt_tokens import EncodedText, Labeller, Tokens
 from coterie.llm.template_fields import TemplateFields
 
 BATCH_CHARS = 250_000
+NO_REASONING = (
+    "The reasoning of these responses is not trained on, because the chat template has no place "
+    "for it after the prompt. To train it, switch thinking on, or use a model that thinks"
+)
 _OPTIONS = {"verbose": False, "return_attention_mask": False, "return_token_type_ids": False}
-
-
-class Tokens(NamedTuple):
-    """The tokens of one example, and whether each of them is trained on."""
-
-    ids: NDArray[np.int32]
-    is_label: NDArray[np.bool_]
-
 
 # The examples of a conversation, or a piece of a text. They stay on one side of the split.
 Record = tuple[Chat, list[Tokens]]
@@ -37,15 +35,19 @@ class TokenizedFile:
     """The records of one file, in order."""
 
     def __init__(
-        self, chats: Sequence[Chat], tokenizer: Any, max_length: int, advance: Callable[[int], None]
+        self,
+        chats: Sequence[Chat],
+        template: ChatTemplate,
+        endings: Endings | None,
+        max_length: int,
+        advance: Callable[[int], None],
     ) -> None:
-        self._chats, self._advance = chats, advance
+        """Tokenize the chats. Without `endings`, they are rendered as in `data_version` 2."""
+        self._chats, self._advance, tokenizer = chats, advance, template.tokenizer
         self._tokenizer, self._max_length = tokenizer, max_length
-        has_conversations = any(chat.messages for chat in chats)
-        if has_conversations and not tokenizer.chat_template:
-            tokenizer.chat_template = PLAIN_TEMPLATE
-        self._end_token = end_of_turn(tokenizer) if has_conversations else None
-        self._fields = TemplateFields(tokenizer, self._end_token)
+        self._turns: Turns = ServedTurns(template, endings) if endings else FormerTurns(template)
+        self._fields, self._labeller = TemplateFields(self._turns), Labeller(tokenizer, endings)
+        self._without_reasoning: list[str] = []
         self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
         self._skipped: list[str] = []
         self.truncated: list[str] = []
@@ -67,7 +69,12 @@ class TokenizedFile:
             for chat in self._chats
             if any(token in message["content"] for message in chat.messages for token in special)
         ]
+        unused = set(self._fields.unused)
+        if self._without_reasoning:
+            unused -= {f"messages.{name}" for name in REASONING_FIELDS}
+        fields = [path for path in self._fields.unused if path in unused]
         return [
+            *note_places(NO_REASONING, self._without_reasoning),
             *note_places(cut, self.truncated),
             *note_places(
                 f"Skipped because no response starts within {length} tokens", self._skipped
@@ -77,7 +84,7 @@ class TokenizedFile:
                 "text",
                 with_special,
             ),
-            *note_fields("The model's chat template leaves out these fields", self._fields.unused),
+            *note_fields("The model's chat template leaves out these fields", fields),
         ]
 
     def _add_all(self) -> None:
@@ -113,9 +120,11 @@ class TokenizedFile:
         if not chat.messages:
             return [(chat.text, [])]
         with naming_place(chat.place):
-            rendered = [*render_chat(self._tokenizer, chat, self._end_token)]
+            rendered = render_chat(self._turns, chat)
         self._fields.check(chat, rendered)
-        return rendered
+        if rendered.lacks_reasoning:
+            self._without_reasoning.append(chat.place)
+        return rendered.texts
 
     def _add_batch(self, batch: list[tuple[Chat, str, list[Span]]]) -> None:
         first = batch[0][0]
@@ -127,24 +136,15 @@ class TokenizedFile:
         texts = [text for _, text, _ in batch]
         encoded = self._tokenizer(texts, add_special_tokens=not first.messages, **_OPTIONS)
         for row, (chat, text, spans) in enumerate(batch):
-            ids = np.array(encoded["input_ids"][row], np.int32)
+            ids = encoded["input_ids"][row]
             if not spans:
-                self._add_text(chat, ids)
+                self._add_text(chat, np.array(ids, np.int32))
                 continue
-            is_label = np.zeros(len(ids), np.bool_)
-            for span in spans:
-                start, stop = (self._num_tokens_before(encoded, row, text, end) for end in span)
-                is_label[start:stop] = True
-            self._add_conversation(chat, ids, is_label)
-
-    def _num_tokens_before(self, encoded: Any, row: int, text: str, end: int) -> int:
-        ids = encoded["input_ids"][row]
-        if not self._has_offsets:
-            prefix = self._tokenizer(text[:end], add_special_tokens=False, **_OPTIONS)
-            return num_shared(prefix["input_ids"], ids)
-        # Converting all offsets to Python objects would take longer than the search.
-        offsets_of = encoded.encodings[row].token_to_chars
-        return bisect_right(range(len(ids)), end, key=lambda token: offsets_of(token)[1])
+            encoding = encoded.encodings[row] if self._has_offsets else None
+            with naming_place(chat.place):
+                examples = self._labeller.examples(EncodedText(text, ids, encoding), spans)
+            for example in examples:
+                self._add_conversation(chat, *example)
 
     def _add_conversation(
         self, chat: Chat, ids: NDArray[np.int32], is_label: NDArray[np.bool_]

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.llm.chat_rendering import Span, render_chat
+from coterie.llm.chat_rendering import RenderedChat, Turns, render_chat
 from coterie.llm.chats import Chat
 
 MAX_PROBES = 50  # of a field that the template keeps using in another spelling
@@ -19,14 +19,14 @@ Keys = tuple[str | int, ...]
 class TemplateFields:
     """Collects the paths of the fields that do not affect the text of some conversation."""
 
-    def __init__(self, tokenizer: Any, end_token: str | None) -> None:
-        self._tokenizer, self._end_token = tokenizer, end_token
+    def __init__(self, turns: Turns) -> None:
+        self._turns = turns
         self._num_probes: Counter[tuple[object, ...]] = Counter()
         self.unused: dict[str, None] = {}
 
-    def check(self, chat: Chat, rendered: list[tuple[str, list[Span]]]) -> None:
+    def check(self, chat: Chat, rendered: RenderedChat) -> None:
         """Probe each field that is new, or whose value does not occur in the rendered texts."""
-        text = "".join(each for each, _ in rendered)
+        text = "".join(each for each, _ in rendered.texts)
         for kind, keys, value in _candidates(chat, text):
             path = ".".join(key for key in keys if isinstance(key, str))
             num_probes = self._num_probes[kind, path]
@@ -34,13 +34,13 @@ class TemplateFields:
                 continue
             self._num_probes[kind, path] += 1
             others = ("Another text", "") if isinstance(value, str) else (not value, None)
-            if all(self._render_with(chat, keys, other) == rendered for other in others):
+            if all(self._render_with(chat, keys, other) == rendered.texts for other in others):
                 self.unused[path] = None
 
     def _render_with(self, chat: Chat, keys: Keys, value: object) -> object:
         parts = _changed({"messages": chat.messages, "tools": chat.tools}, keys, value)
         try:
-            return [*render_chat(self._tokenizer, replace(chat, **parts), self._end_token)]
+            return render_chat(self._turns, replace(chat, **parts)).texts
         except JobError:  # The template has read the field.
             return None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import metadata
@@ -60,7 +59,6 @@ def _is_described_by_state(tokenizer: Any) -> bool:
 
 def _state(tokenizer: Any) -> list[object]:
     tokenizer("")  # The first call resets the stored truncation and padding.
-    template = tokenizer.chat_template or PLAIN_TEMPLATE
     return [
         type(tokenizer).__name__,
         tokenizer.backend_tokenizer.to_str(),
@@ -68,8 +66,7 @@ def _state(tokenizer: Any) -> list[object]:
         sorted(tokenizer.all_special_tokens),
         tokenizer.split_special_tokens,
         tokenizer.clean_up_tokenization_spaces,
-        template,
-        time.strftime("%Y-%m-%d") if "strftime_now" in str(template) else None,
+        tokenizer.chat_template or PLAIN_TEMPLATE,
     ]
 
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from coterie.config.chat_options import TemplateOptions
 from coterie.runs.folder.find_run import EVENTS_FILE
 
 SIGNATURE_EVENT = "signature"
@@ -46,6 +47,7 @@ class Signature(_Part):
     content: Literal["", "numbers", "text", "image"] = ""
     raw_shape: Shape = ()  # only for numbers
     is_chat: bool = False  # whether a language model was trained with a chat template
+    template_options: TemplateOptions = {}  # those of the job, and those chosen for the data
     # The mean length of a language model's training examples, and 0 for other models.
     tokens_per_sample: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 

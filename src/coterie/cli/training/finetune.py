@@ -34,7 +34,8 @@ from coterie.cli.training.train import (
     choose_run,
     run_job,
 )
-from coterie.config.chat_options import DATA_VERSION, ColumnRole
+from coterie.config.chat_options import ColumnRole
+from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
 from coterie.launch.early_imports import fork_server
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -117,6 +118,15 @@ class FinetuneOptions(LearnOptions):
         list[str] | None,
         typer.Option(metavar="FIELD,...", help="The fields that have no meaning for training."),
     ] = None
+    template_options: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--template-option",
+            metavar="NAME=VALUE",
+            help="An option of the model's chat template, such as `enable_thinking=false`, for "
+            "training and serving. It can be repeated. Switches default to what suits the data.",
+        ),
+    ] = None
     stages: Annotated[
         int | None,
         typer.Option(
@@ -139,7 +149,11 @@ class FinetuneOptions(LearnOptions):
         typer.Option("--trust-remote-code", help="Run Python code that comes with the model."),
     ] = False
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check the data and write the job, but do not train.")
+        bool,
+        typer.Option(
+            "--dry-run",
+            help="Check the data, show one example and write the job, but do not train.",
+        ),
     ] = False
     changed_keys: Overrides = None
     resume: ResumeOption = False
@@ -151,6 +165,8 @@ class FinetuneOptions(LearnOptions):
         >>> FinetuneOptions(full=True, validation="0.1").task("gpt2", "a.csv")
         {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
         """
+        from coterie.config.overrides import with_overrides
+
         if self.full and self.lora is not None:
             raise JobError("--lora cannot be combined with --full. Use one of them.")
         if self.bits not in (None, 32, 16, 8, 4):
@@ -161,6 +177,8 @@ class FinetuneOptions(LearnOptions):
             "columns": _columns(self.columns or []) or None,
             "keep": self.keep or None,
             "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
+            "template_options": with_overrides({}, self.template_options or (), "--template-option")
+            or None,
             "max_length": self.max_length,
             "stages": self.stages,
             "bits": self.bits,
@@ -252,13 +270,24 @@ def finetune(
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
         path, prepared = write_job(model, data, options, runs, write_output)
-        if options.dry_run:  # Otherwise, the run shows the warnings.
-            warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
-            write_output({"job": str(path), "warnings": prepared.notes}, warnings)
+        if options.dry_run:
+            _show_dry_run(path, prepared, write_output)
             return
         run = Finetuning.start(path, prepared, options, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(run.job, runs, run.resume_path, screen, write_output, run.finish, options.invite)
+
+
+def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput) -> None:
+    """Show an example, and the warnings that the run would otherwise show."""
+    from coterie.llm.example_text import example_lines
+
+    heading = "This is the first example. Only the lines marked TRAINED count towards the loss."
+    warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
+    write_output(
+        {"job": str(path), "warnings": prepared.notes, "example": prepared.example},
+        ["", heading, *example_lines(prepared.example), *([""] if warnings else []), *warnings],
+    )
 
 
 def write_job(
@@ -291,15 +320,15 @@ def write_job(
     elif "validation" not in task and (held_out := source.held_out_split()):
         task["validation"] = names_in_job(held_out)
     name = job_name(Path(f"{source.stem}.yaml"))
-    prepared = finetuning_job(name, task, overrides, partial(_data_version, options, runs))
+    prepared = finetuning_job(name, task, overrides, partial(_resumed_task, options, runs))
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {path}"
     write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
     return path, prepared
 
 
-def _data_version(options: FinetuneOptions, runs: Path, job: Job) -> int:
-    """Return the current version, or that of a resumed run, which must keep its examples."""
+def _resumed_task(options: FinetuneOptions, runs: Path, job: Job) -> LanguageModelSpec | None:
+    """Return the `task` section of the run that is resumed, which must keep its examples."""
     from coterie.config.job import load_job
     from coterie.runs.folder.job_runs import JobRuns
 
@@ -308,8 +337,9 @@ def _data_version(options: FinetuneOptions, runs: Path, job: Job) -> int:
         path = own.to_resume() if options.resume else options.resume_from
         for folder in (path, *path.resolve().parents[:2]) if path else ():
             if (folder / "job.yaml").is_file():
-                return getattr(load_job(folder / "job.yaml").task, "data_version", None) or 1
-    return DATA_VERSION
+                task = load_job(folder / "job.yaml").task
+                return task if isinstance(task, LanguageModelSpec) else None
+    return None
 
 
 @dataclass(frozen=True)

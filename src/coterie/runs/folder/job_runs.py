@@ -23,7 +23,9 @@ FINETUNE_KEYS = (
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.
-PINNED_KEYS = re.compile(r"\.(revision|(space|data|model)_version)\.$|^task\.lora\.targets\.")
+PINNED_KEYS = re.compile(
+    r"\.(revision|template_date|(space|data|model)_version)\.$|^task\.lora\.targets\."
+)
 ALL_KEYS = (*TRAINING_KEYS, "until", "strategy", "federation", "knowledge")
 
 

@@ -110,6 +110,8 @@ class ModelSignature(Record, kind="signature"):
     """The shape of a numeric sample before its transform."""
     is_chat: bool = OPTIONAL
     """Whether a language model is trained with a chat template."""
+    template_options: Mapping[str, Any] = OPTIONAL
+    """The options with which that template is rendered."""
     tokens_per_sample: float = OPTIONAL
     """The mean number of tokens in a language model's training examples, or else 0."""
 

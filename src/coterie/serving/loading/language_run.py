@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import CheckpointError
 from coterie.llm.chat_template import PLAIN_TEMPLATE
 from coterie.llm.frozen import rounded
@@ -19,7 +20,9 @@ from coterie.llm.model import (
     quantized_bits,
     with_adapter,
 )
+from coterie.llm.template_options import Options, bind_options
 from coterie.machine.torch_device import fork_random_state
+from coterie.runs.signature import Signature
 from coterie.serving.loading.source import Source
 from coterie.training.serialization import find_difference
 
@@ -54,11 +57,21 @@ def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) 
 
 
 def load_run_tokenizer(source: Source) -> Any:
-    """Load a run's tokenizer, with the chat template that the run was trained with."""
-    tokenizer, signature = load_base_tokenizer(*spec_and_root(source)), source.signature()
-    if signature is not None and signature.is_chat and not tokenizer.chat_template:
+    """Load a run's tokenizer, with the chat template and the options that it was trained with."""
+    (spec, root), signature = spec_and_root(source), source.signature() or Signature()
+    tokenizer = load_base_tokenizer(spec, root)
+    if not spec.chat_options.has_former_prompts:
+        add_processor_template(tokenizer, *locate(spec, root))
+    if signature.is_chat and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
+    bind_options(tokenizer, trained_options(source))
     return tokenizer
+
+
+def trained_options(source: Source) -> Options:
+    """Return the template's options in a run's job, and those that were chosen for its data."""
+    chosen = (source.signature() or Signature()).template_options
+    return {**spec_and_root(source)[0].template_options, **chosen}
 
 
 def locate_base(source: Source) -> tuple[str, str | None]:

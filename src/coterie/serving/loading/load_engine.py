@@ -8,12 +8,15 @@ from typing import Any
 from torch import nn
 
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.use_spec import UseSpec
+from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import JobError
 from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.template_options import Options, bind_options, check_options
 from coterie.machine.torch_modules import base_model
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
-from coterie.serving.loading.language_run import load_run_tokenizer
+from coterie.serving.loading.language_run import load_run_tokenizer, trained_options
 from coterie.serving.loading.load import TrainedModel, load_trained
 from coterie.serving.loading.source import Source
 from coterie.serving.models.huggingface import TOKENS, can_generate, load_tokenizer, tokenizer_name
@@ -47,18 +50,33 @@ def is_language_model(module: nn.Module) -> bool:
     return model.main_input_name == TOKENS and not model.config.is_encoder_decoder
 
 
-def find_tokenizer(trained: TrainedModel, name: str | None = None) -> Any:
-    """Load the named tokenizer, or else the source's own, or else that of its base model."""
+def find_tokenizer(
+    trained: TrainedModel, name: str | None = None, template_options: Options | None = None
+) -> Any:
+    """Load the named tokenizer, or else the source's own, or else that of its base model.
+
+    `template_options` override those that the model was trained with.
+    """
+    source, use = trained.source, getattr(trained.source.spec, "use", None) or UseSpec()
+    if isinstance(source.spec, LanguageModelSpec) and not name:
+        tokenizer = load_run_tokenizer(source)
+    else:
+        tokenizer = load_tokenizer(name or use.tokenizer or _own_tokenizer(trained), source.root)
+        add_processor_template(tokenizer, tokenizer.name_or_path)
+        if isinstance(source.spec, LanguageModelSpec):
+            bind_options(tokenizer, trained_options(source))
+    check_options(tokenizer, options := template_options or use.template_options or {})
+    bind_options(tokenizer, options)
+    return tokenizer
+
+
+def _own_tokenizer(trained: TrainedModel) -> str:
     source = trained.source
-    if name := name or getattr(getattr(source.spec, "use", None), "tokenizer", None):
-        return load_tokenizer(name, source.root)
-    if isinstance(source.spec, LanguageModelSpec):
-        return load_run_tokenizer(source)
     has_own = any((source.path / file).is_file() for file in TOKENIZER_FILES)
     if source.is_huggingface and (has_own or not source.is_adapter):
-        return load_tokenizer(str(source.path.resolve()), source.root)
+        return str(source.path.resolve())
     if name := tokenizer_name(trained.module):
-        return load_tokenizer(name, source.root)
+        return name
     raise JobError(
         f"It is not known which tokenizer {source.name} needs. Name it with --use tokenizer=NAME."
     )

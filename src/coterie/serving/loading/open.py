@@ -77,7 +77,7 @@ def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageMo
     use_spec = merged_use(found.spec, use)
     if not is_language_model(module) or not _generates_text(trained, use_spec):
         return None
-    tokenizer = find_tokenizer(trained, use_spec.tokenizer)
+    tokenizer = find_tokenizer(trained, use_spec.tokenizer, use_spec.template_options)
     is_generator = found.is_huggingface or isinstance(found.spec, LanguageModelSpec)
     has_template = bool(tokenizer.chat_template)
     model = LanguageModel(
@@ -113,6 +113,8 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     if found.is_huggingface and use_spec.pooling is not False:
         module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
         trained = replace(trained, module=module)
+    if use_spec.template_options:
+        raise JobError(f"{found.name} does not chat here. Remove `template_options` from `use`.")
     trained = with_served_actions(trained, use_spec)
     if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)

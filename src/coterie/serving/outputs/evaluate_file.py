@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -19,11 +19,13 @@ from coterie.config.installed import require_package
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
+from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import as_objects
 from coterie.data.column_cells import is_blank, lacks_label
 from coterie.data.csv_table import CsvTable
 from coterie.data.datasets import class_number
 from coterie.data.image_folder import class_numbers, list_labelled
+from coterie.data.pretrained.chat_settings import listed_ids
 from coterie.data.sample_files import reading, warn
 from coterie.data.sources import DataSource, files_of
 from coterie.errors import JobError
@@ -35,7 +37,7 @@ from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.extra_column import read_with_column
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
-from coterie.serving.loading.open import describe_model
+from coterie.serving.loading.open import describe_model, merged_use
 from coterie.serving.models.huggingface import max_tokens
 from coterie.serving.models.model import Arrays
 from coterie.serving.models.torch_model import TorchModel, as_array, call_module
@@ -67,12 +69,12 @@ def evaluate_file(
             file.path.stat()
     _warn_if_trained_on(trained, path)
     if is_language_model(trained.module):
-        if label or use.keys() - {"tokenizer"}:
+        if label or use.keys() - {"tokenizer", "template_options"}:
             raise JobError(
                 "A language model is evaluated on the conversations or texts of a file. Remove "
-                "--label, and any --use key other than `tokenizer`."
+                "--label, and any --use key other than `tokenizer` and `template_options`."
             )
-        return _evaluate_conversations(trained, path, use.get("tokenizer"))
+        return _evaluate_conversations(trained, path, merged_use(trained.source.spec, use))
     require_package("sklearn", "evaluation on a file", "tables")
     model = describe_model(trained, use)
     if not isinstance(model, TorchModel) or len(model.outputs) != 1:
@@ -103,15 +105,15 @@ def _warn_if_trained_on(trained: TrainedModel, path: Path | DataSource) -> None:
         warn(path, ["The model was trained on this data, so it will score worse on new data."])
 
 
-def _evaluate_conversations(
-    trained: TrainedModel, path: Path | DataSource, name: str | None
-) -> Scores:
+def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use: UseSpec) -> Scores:
     """Compute the loss on the tokens that training would learn from."""
-    tokenizer, spec = find_tokenizer(trained, name), trained.source.spec
+    tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
+    spec, module = trained.source.spec, cast(Any, trained.module)
     limits = [max_tokens(trained.module, tokenizer)]
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
     options = getattr(spec, "chat_options", ChatOptions(data_version=1))
-    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options)
+    stop_ids = listed_ids(module.generation_config.eos_token_id)
+    examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options, stop_ids)
     warn(path, [note.removeprefix(f"{path}: ") for note in notes])
     loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
     if not math.isfinite(loss):
