@@ -68,6 +68,7 @@ class LanguageModel:
         self.signature = Signature(
             inputs=TOKEN_INPUTS,
             is_chat=data.summary["is_chat"],
+            template_options=data.summary["template_options"],
             tokens_per_sample=data.summary["num_tokens"] / self.num_train,
         )
 
@@ -75,8 +76,12 @@ class LanguageModel:
         spec, root = self.spec, self.root
         tokenizer = load_base_tokenizer(spec, root)
         self.examples = examples = load_job_examples(spec, root, tokenizer, max_length(spec, root))
-        summary = _summarize(examples) | {"is_chat": bool(tokenizer.chat_template)}
-        return LoadedData([examples.train, examples.validation], summary, examples.notes)
+        summary = _summarize(examples) | {
+            "is_chat": bool(tokenizer.chat_template),
+            "template_options": dict(examples.template_options),
+        }
+        notes = (*examples.choice, *examples.notes)
+        return LoadedData([examples.train, examples.validation], summary, notes)
 
     @property
     def args(self) -> Mapping[str, Any]:
