@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import pairwise
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,22 @@ class PartSize:
     adapter_params: int = 0
     saved_values: int = 0  # kept for the backward pass, per token
     cache_values: int = 0  # in the KV cache, per token
+    window_values: int = 0  # in the KV cache, for each of the last `window_tokens` tokens
+    window_tokens: int = 0
+    state_values: int = 0  # of recurrent layers, per sequence
+
+    def cached_values(self, context_tokens: int) -> tuple[int, int]:
+        """Return the values that are cached per token and per sequence.
+
+        A window counts per token, unless a sequence with `context_tokens` fills it.
+
+        >>> part = PartSize(0, 0, 0, window_values=2, window_tokens=100, state_values=5)
+        >>> part.cached_values(50), part.cached_values(500)
+        ((2, 5), (0, 205))
+        """
+        if context_tokens < self.window_tokens:
+            return self.cache_values + self.window_values, self.state_values
+        return self.cache_values, self.state_values + self.window_values * self.window_tokens
 
 
 @dataclass(frozen=True)
@@ -44,11 +61,25 @@ class ModelSize:
     hidden_size: int
     vocabulary_size: int
     stored_bits: int  # per value in the model's files
+    encoder_params: int = 0  # for images and sounds, which only a whole model loads
+    # Pairs of a valid cut and the values per token that cross it. A cut is the number of blocks
+    # before it. Without any, the hidden state alone crosses after each block.
+    cut_values: tuple[tuple[int, int], ...] = ()
 
     @property
     def params(self) -> int:
-        """The number of parameters, with tied ones counted once."""
+        """The number of parameters outside of encoders, with tied ones counted once."""
         return sum(part.params for part in (*self.blocks, self.ends))
+
+    @property
+    def cuts(self) -> dict[int, int]:
+        """The valid cuts in ascending order, each with the values per token that cross it."""
+        return dict(self.cut_values) or dict.fromkeys(range(len(self.blocks) + 1), self.hidden_size)
+
+    @property
+    def groups(self) -> list[range]:
+        """The runs of several blocks that share state, and so cannot be cut."""
+        return [range(*pair) for pair in pairwise(self.cuts) if pair[1] - pair[0] > 1]
 
     @property
     def whole(self) -> Shard:
@@ -119,6 +150,7 @@ class SplitPlan:
     cache_tokens: int = 0  # that each pipeline of a server can cache
     break_even_bytes_per_s: float = 0.0  # below which a link is the bottleneck
     is_link_bound: bool = False
+    cache_sequences: int = 0  # whose windows and recurrent states each pipeline can hold
 
     @property
     def stages(self) -> tuple[PlannedStage, ...]:

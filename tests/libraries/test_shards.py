@@ -22,6 +22,7 @@ from coterie.planner.split.memory import WEIGHT_BYTES
 from coterie.shards import causal_lm
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from coterie.shards.check import check_architecture
+from coterie.shards.traits import traits_of
 from tests.libraries.tiny_models import SIZES, transformers
 
 GROUPED = {"num_key_value_heads": 1, "head_dim": 8}
@@ -113,7 +114,7 @@ def test_the_check_accepts_known_families(family, tmp_path):
     source, _ = saved(family, tmp_path)
     check_architecture(source)
     check_architecture(source, generates=True)
-    assert causal_lm.can_pack(source)
+    assert traits_of(source).can_pack
 
 
 @pytest.mark.parametrize(

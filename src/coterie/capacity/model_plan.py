@@ -10,7 +10,7 @@ from coterie.config.cluster import Cluster
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.model_split import ModelSize, SplitPlan, StageMachine, Training
-from coterie.planner.split.memory import PROCESS_BYTES, Work
+from coterie.planner.split.memory import PROCESS_BYTES, Work, fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 
 
@@ -21,6 +21,7 @@ class ModelPlan:
     size: ModelSize
     work: Work
     result: SplitPlan | NotEnoughMemory
+    notes: tuple[str, ...] = ()
 
     @classmethod
     def of(
@@ -34,9 +35,33 @@ class ModelPlan:
         except NotEnoughMemory as shortage:
             return cls(size, work, shortage)
 
+    @classmethod
+    def without_split(
+        cls, size: ModelSize, work: Work, machines: Sequence[StageMachine], refusal: JobError
+    ) -> ModelPlan:
+        """Plan for a model that cannot be split. Raise `refusal` if no machine can hold it."""
+        able = [each for each in machines if fits_whole(size, work, each.memory_bytes)]
+        if not able:
+            raise refusal
+        return replace(cls.of(size, work, able, 1), notes=(str(refusal),))
+
+    @property
+    def trained_params(self) -> int:
+        """The number of parameters that the planned work changes."""
+        if not isinstance(self.work, Training):
+            return 0
+        adapted = sum(part.adapter_params for part in self.size.parts(self.size.whole))
+        return self.size.params if self.work.trains_all else adapted
+
     def as_dict(self) -> dict[str, Any]:
         """Return the plan as JSON values."""
-        common = {"parameters": self.size.params, **asdict(self.work)}
+        common = {
+            "parameters": self.size.params,
+            "encoder_parameters": self.size.encoder_params,
+            "trained_parameters": self.trained_params,
+            "notes": self.notes,
+            **asdict(self.work),
+        }
         if isinstance(self.result, NotEnoughMemory):
             return {**common, "fits": False, "missing_bytes": self.result.missing_bytes}
         return {**common, "fits": True, **asdict(self.result)}
@@ -50,11 +75,31 @@ class ModelPlan:
             task += " per step"
         else:
             task = f"serving one client per replica with up to {work.context_tokens:,} tokens"
-        model = f"{self.size.params / 1e9:.3g} billion parameters in {len(self.size.blocks)} blocks"
-        lines = [f"This is a prediction for {task}.", f"The model has {model}."]
+        size = self.size
+        model = f"The model has {_amount(size.params)} parameters in {len(size.blocks)} blocks."
+        lines = [f"This is a prediction for {task}.", model]
+        if size.encoder_params:
+            lines.append(
+                f"Its encoders have {_amount(size.encoder_params)} more, which the plan leaves out "
+                "because shards do not load them."
+            )
+        if self.trained_params:
+            lines.append(f"The run trains {_amount(self.trained_params)} parameters.")
         if isinstance(self.result, NotEnoughMemory):
-            return [*lines, str(self.result)]
-        return [*lines, *self.result.reasons]
+            return [*lines, str(self.result), *self.notes]
+        return [*lines, *self.result.reasons, *self.notes]
+
+
+def _amount(count: int) -> str:
+    """Write a number of parameters.
+
+    >>> _amount(70_553_706_496), _amount(1_026_000_000_000), _amount(9_437_184), _amount(4096)
+    ('70.6 billion', '1,030 billion', '9.44 million', '4,096')
+    """
+    for unit, name in ((1e9, "billion"), (1e6, "million")):
+        if count >= unit:
+            return f"{float(f'{count / unit:.3g}'):,g} {name}"
+    return f"{count:,}"
 
 
 def described_machines(cluster: Cluster) -> list[StageMachine]:

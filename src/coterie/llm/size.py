@@ -2,36 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 from torch import Tensor, nn
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
-from coterie.errors import JobError
-from coterie.llm.model import blocks_of
+from coterie.llm.cache_size import CacheSize, cache_sizes
+from coterie.llm.description import blocks_of, encoder_tensors
+from coterie.llm.lora_targets import expert_weights
 from coterie.llm.skeleton import empty_model, with_empty_adapter
 from coterie.model_split import ModelSize, PartSize
 from coterie.types import Layout
 
 COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor
+ACTIVE_EXPERTS = re.compile(r"experts_per_tok|top_?k_experts")
 
 
-def model_size(source: ModelSource, lora: LoraSpec | None) -> ModelSize:
-    """Return the size of each part of a model, without reading or allocating any weights."""
+def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = False) -> ModelSize:
+    """Return the size of each part of a model, without reading or allocating any weights.
+
+    Caches are measured only for a model that `generates`, because that takes seconds.
+    """
     base = empty_model(source)
-    model, blocks = with_empty_adapter(base, lora), blocks_of(base)
-    if not blocks:
-        raise JobError(f"{source.name} has no list of blocks to split. Choose another model.")
-    config = base.config.get_text_config()
+    blocks, unused = blocks_of(base), unused_tensors(base) & {*base.parameters()}
+    caches = cache_sizes(base) if generates else [CacheSize()] * len(blocks)
+    model, config = with_empty_adapter(base, lora), base.config.get_text_config().to_dict()
     vocabulary_size, width = base.get_input_embeddings().weight.shape
-    width = getattr(config, "hidden_size", width)
+    width = getattr(base.config.get_text_config(), "hidden_size", width)
     sizes = tuple(
-        _block_size(block, adapted, config, width)
-        for block, adapted in zip(blocks, blocks_of(model), strict=True)
+        _with_cache(_block_size(block, adapted, config, width), cache)
+        for block, adapted, cache in zip(blocks, blocks_of(model), caches, strict=True)
     )
-    ends = {*base.parameters()}.difference(*(block.parameters() for block in blocks))
+    ends = {*base.parameters()}.difference(unused, *(block.parameters() for block in blocks))
     adapter_params = _count([*model.parameters()]) - _count([*base.parameters()])
     ends_size = PartSize(
         params=_count(ends),
@@ -41,7 +47,13 @@ def model_size(source: ModelSource, lora: LoraSpec | None) -> ModelSize:
         saved_values=3 * width,
     )
     dtype = source.config.get("dtype") or source.config.get("torch_dtype")
-    return ModelSize(sizes, ends_size, width, vocabulary_size, 16 if "16" in str(dtype) else 32)
+    bits = 16 if "16" in str(dtype) else 32
+    return ModelSize(sizes, ends_size, width, vocabulary_size, bits, _count(unused))
+
+
+def unused_tensors(base: nn.Module) -> set[Tensor]:
+    """Return the tensors of encoders that no shard holds. Runs of version 1 keep training them."""
+    return {tensor for tensor in encoder_tensors(base) if not tensor.requires_grad}
 
 
 def trained_layout(source: ModelSource, lora: LoraSpec | None) -> Layout:
@@ -49,26 +61,49 @@ def trained_layout(source: ModelSource, lora: LoraSpec | None) -> Layout:
     return Layout.of(with_empty_adapter(empty_model(source), lora))
 
 
-def _block_size(block: nn.Module, adapted: nn.Module, config: Any, width: int) -> PartSize:
-    parameters = [*block.parameters()]
-    num_active = getattr(config, "num_experts_per_tok", None)
-    experts = [p for name, p in block.named_parameters() if p.ndim == 3 and "expert" in name]
-    unused = sum((len(p) - (num_active or len(p))) * p[0].numel() for p in experts)
+def _block_size(
+    block: nn.Module, adapted: nn.Module, config: Mapping[str, Any], width: int
+) -> PartSize:
+    parameters, num_active = [*block.parameters()], _num_active_experts(block, config)
+    experts = [stack for module in block.modules() for stack in expert_weights(module)]
+    idle = sum(max(0, len(p) - (num_active or len(p))) * p[0].numel() for p in experts)
     saved = _saved_values(block, adapted, width)
-    saved += sum((num_active or len(p)) * sum(p.shape[1:]) * 3 // 2 for p in experts)
+    sides = sum((num_active or len(p)) * sum(p.shape[1:]) for p in experts)
+    saved += sides * 3 // 2 if adapted is block else sides  # Trained experts save their inputs.
     return PartSize(
         params=_count(parameters),
-        active_params=_count(parameters) - unused,
-        largest_params=max(parameter.numel() for parameter in parameters),
+        active_params=_count(parameters) - idle - _count(_tables(block)),
+        largest_params=max((parameter.numel() for parameter in parameters), default=0),
         adapter_params=_count([*adapted.parameters()]) - _count(parameters),
         saved_values=saved,
-        cache_values=_cache_values(config, width),
     )
+
+
+def _with_cache(size: PartSize, cache: CacheSize) -> PartSize:
+    return replace(
+        size,
+        cache_values=cache.token_values,
+        window_values=cache.window_values,
+        window_tokens=cache.window_tokens,
+        state_values=cache.state_values,
+    )
+
+
+def _num_active_experts(block: nn.Module, config: Mapping[str, Any]) -> int | None:
+    """Return how many experts a token passes through. If that is unknown, all of them count."""
+    counts = [getattr(module, "top_k", None) for module in block.modules()]
+    counts += [value for key, value in config.items() if ACTIVE_EXPERTS.search(key)]
+    return next((count for count in counts if type(count) is int and count > 0), None)
+
+
+def _tables(block: nn.Module) -> set[Tensor]:
+    """Return the matrices of which a token reads only a few rows."""
+    return {module.weight for module in block.modules() if isinstance(module, nn.Embedding)}
 
 
 def _saved_values(block: nn.Module, adapted: nn.Module, width: int) -> int:
     """Estimate the activations per token that autograd keeps outside of experts."""
-    shapes = [parameter.shape for parameter in block.parameters() if parameter.ndim == 2]
+    shapes = [each.shape for each in {*block.parameters()} - _tables(block) if each.ndim == 2]
     # One side of each matrix is the hidden state, and the values on its other side are saved.
     sides = [rows if columns == width else columns for rows, columns in shapes]
     kinds = [type(module).__name__ for module in block.modules()]
@@ -81,13 +116,6 @@ def _saved_values(block: nn.Module, adapted: nn.Module, width: int) -> int:
             dropout = adapted.get_submodule(name.replace("lora_A", "lora_dropout"))
             saved += 2 * layer.in_features if isinstance(dropout, nn.Dropout) else 0
     return saved
-
-
-def _cache_values(config: Any, width: int) -> int:
-    num_heads = getattr(config, "num_attention_heads", None) or 1
-    size = getattr(config, "qk_head_dim", None) or getattr(config, "head_dim", None)
-    num_cached = getattr(config, "num_key_value_heads", None) or num_heads
-    return 2 * num_cached * (size or width // num_heads)
 
 
 def _count(parameters: Collection[Tensor]) -> int:

@@ -1,16 +1,18 @@
 """A shard of a Hugging Face causal language model, for training and for serving.
 
-Shape suffixes: T tokens of a row, L those that predict a label. A hidden state has the shape
-(1, T, hidden size).
+Shape suffixes: T tokens of a row, L those that predict a label. Shards exchange one tensor of the
+shape (1, T, W), whose columns are the hidden state and whatever else later blocks need.
 """
 
 from __future__ import annotations
 
+import copy
+import functools
 import gc
 import inspect
 import math
-from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -19,15 +21,19 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
+from coterie.errors import JobError
 from coterie.llm.attention import is_packed, use_packed_attention
 from coterie.llm.model import adapter_weights
 from coterie.llm.skeleton import empty_model
-from coterie.llm.tiny_copy import MAX_PARAMS, can_pack
+from coterie.llm.tiny_copy import MAX_PARAMS
 from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
+from coterie.shards.columns import BASE, PROBE_TOKENS, Columns
+from coterie.shards.flow import Flow
 from coterie.shards.loading import ENDS, load_shard, own_groups, own_tensors
 from coterie.shards.options import ShardOptions
 from coterie.shards.passes import Forward, PartialPasses
+from coterie.shards.traits import traits_of
 
 __all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
 
@@ -45,13 +51,18 @@ def build_shard(
     source: ModelSource, shard: Shard, weights: StoredTensors, options: ShardOptions
 ) -> CausalShard:
     """Build a shard in evaluation mode. No weights of other shards are read or allocated."""
-    is_packable = can_pack(source)
+    traits = traits_of(source)
+    if not {shard.start, shard.stop} <= {0, *traits.flow.cuts}:
+        raise JobError(
+            f"Blocks {shard.start} to {shard.stop - 1} of {source.name} share state with other "
+            "blocks, so they cannot form a stage. Install the same versions on all machines."
+        )
     if sum(math.prod(shape) for _, shape in weights.index.values()) > MAX_PARAMS:
         gc.collect()  # reference cycles keep the weights of a discarded shard alive
     model, blocks = load_shard(source, shard, weights, options)
-    if is_packable:
+    if traits.can_pack:
         use_packed_attention(base_model(model))
-    return CausalShard(model, blocks, shard, options)
+    return CausalShard(model, blocks, shard, options, traits.flow)
 
 
 class CausalShard:
@@ -61,7 +72,12 @@ class CausalShard:
     """
 
     def __init__(
-        self, model: Any, all_blocks: Sequence[nn.Module], shard: Shard, options: ShardOptions
+        self,
+        model: Any,
+        all_blocks: Sequence[nn.Module],
+        shard: Shard,
+        options: ShardOptions,
+        flow: Flow,
     ) -> None:
         self.model, self.shard = model, shard
         self.blocks = all_blocks[shard.start : shard.stop]
@@ -71,15 +87,29 @@ class CausalShard:
         self._arguments = inspect.signature(self._base.forward).parameters
         self._trains_ends = any(t.requires_grad for t in own_tensors(model, all_blocks, ENDS))
         embeddings = model.get_input_embeddings().weight
-        self._vocabulary_size, width = embeddings.shape
-        self._unused = torch.full((width,), torch.nan, dtype=embeddings.dtype, device=self.device)
+        self._vocabulary_size = len(embeddings)
+        self._like = torch.empty(0, dtype=embeddings.dtype, device=self.device)
         self._passes = PartialPasses(self._base, all_blocks, shard.blocks)
+        self._embeddings = _SkippedEmbeddings(self._base, all_blocks, self._passes, self._like)
         self._passes.detect_outputs(self._forward(torch.arange(2)))
+        # Side inputs are known only once the model has called their blocks.
+        self._num_called = len(all_blocks) if any(flow.side_inputs) else 1
+        with torch.no_grad():
+            forwards = (self._forward(torch.arange(length)) for length in PROBE_TOKENS)
+            probes = [self._passes.block_arguments(each, self._num_called) for each in forwards]
+        self.columns = Columns.of(flow, probes)
+
+    @property
+    def num_exact_channels(self) -> int:
+        """The number of last columns that hold token ids, which a lossy codec must not change."""
+        return self.columns.num_digits
 
     def embed(self, tokens_T: Tensor, positions_T: Tensor, *, seed: int = 0) -> Tensor:
-        """Return the input of the model's first block. `seed` determines the dropout."""
-        forward = self._forward(positions_T, input_ids=tokens_T[None].to(self.device))
-        return self._passes.before(forward, seed)
+        """Return the input of the first shard. `seed` determines the dropout."""
+        forward = self._forward(positions_T, tokens_T)
+        with self._embeddings.computed():
+            calls = self._passes.block_arguments(forward, self._num_called, seed)
+        return self.columns.pack(calls, tokens_T)
 
     def run_blocks(
         self,
@@ -108,13 +138,18 @@ class CausalShard:
             name = next((name for name in CACHE_NAMES if name in self._arguments), "cache")
             mask = self._mask(int(positions_T[-1]) + 1)
             model_kwargs = {name: cache, "use_cache": True, "attention_mask": mask, **model_kwargs}
-        forward = self._forward(positions_T, **model_kwargs)
-        return self._passes.through(forward, hidden.to(self._unused), recomputes, seed)
+        packed, columns = hidden.to(self._like), self.columns
+        forward = self._forward(positions_T, columns.read_tokens(packed), **model_kwargs)
+        sides = columns.read_sides(packed, self.shard.start)
+        self._passes.own = self.shard.blocks
+        hidden = self._passes.through(forward, columns.read_hidden(packed), recomputes, seed, sides)
+        return columns.repack(hidden, packed, self.shard.stop)
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Return logits of the shape (1, T, vocabulary size) for outputs of the last block."""
         forward = self._forward(torch.zeros(hidden.shape[1], dtype=torch.long))
-        logits: Tensor = self._passes.after(forward, hidden.to(self._unused)).logits
+        hidden = self.columns.read_hidden(hidden.to(self._like))
+        logits: Tensor = self._passes.after(forward, hidden).logits
         return logits
 
     def summed_loss(self, hidden: Tensor, positions_L: Tensor, labels_L: Tensor) -> Tensor:
@@ -142,6 +177,22 @@ class CausalShard:
                 cache.layers[index] = own.get(type(layer), layer)
         return cache
 
+    def random_input(self, num_tokens: int) -> Tensor:
+        """Return a valid input of `run_blocks` for a test. It is the same in every call."""
+        generator, width = torch.Generator().manual_seed(0), self.columns.width(self.shard.start)
+        values = torch.randn(1, num_tokens, width, generator=generator)
+        if num_digits := self.columns.num_digits:
+            values[..., -num_digits:] = 0
+            values[..., -num_digits] = torch.arange(num_tokens) % min(self._vocabulary_size, BASE)
+        return values.to(self.device)
+
+    def part(self, start: int, stop: int) -> CausalShard:
+        """Return a shard that runs only some of these blocks, with the same weights."""
+        part = copy.copy(self)
+        part.shard = Shard(start, stop, self.shard.has_ends and stop == self.shard.stop)
+        part.blocks = self.blocks[start - self.shard.start : stop - self.shard.start]
+        return part
+
     def _loss(self, hidden: Tensor, labels_L: Tensor) -> Tensor:
         logits = self.logits(hidden).squeeze(0).float()
         return F.cross_entropy(logits, labels_L.to(self.device), reduction="sum")
@@ -162,11 +213,13 @@ class CausalShard:
     def _mask(self, num_tokens: int) -> Tensor:
         return torch.ones(1, num_tokens, dtype=torch.long, device=self.device)
 
-    def _forward(self, positions_T: Tensor, **given: Any) -> Forward:
+    def _forward(
+        self, positions_T: Tensor, tokens_T: Tensor | None = None, **given: Any
+    ) -> Forward:
         num_tokens = len(positions_T)
         arguments = {"attention_mask": self._mask(num_tokens), "use_cache": False, **given}
-        if "input_ids" not in given:
-            arguments["inputs_embeds"] = self._unused.repeat(1, num_tokens, 1)
+        tokens_T = torch.zeros_like(positions_T) if tokens_T is None else tokens_T
+        arguments["input_ids"] = tokens_T[None].to(self.device)
         if "position_ids" in self._arguments:
             arguments["position_ids"] = positions_T[None].to(self.device)
         if "output_router_logits" in self._arguments:
@@ -178,3 +231,38 @@ class CausalShard:
                 return self._base(**arguments, return_dict=True)
 
         return forward
+
+
+class _SkippedEmbeddings:
+    """Makes the large layers before the first block return NaN, unless a shard embeds tokens.
+
+    Every pass runs that part of the model, but only `embed` uses its results.
+    """
+
+    def __init__(
+        self, model: Any, blocks: Sequence[nn.Module], passes: PartialPasses, like: Tensor
+    ) -> None:
+        self._passes, self._like, self._computes = passes, like, False
+        embeddings = model.get_input_embeddings()
+        width = embeddings.weight.shape[1]
+        embeddings.forward = functools.partial(self._visit, embeddings.forward, None, width)
+        for layer in set(model.modules()).difference(*(block.modules() for block in blocks)):
+            if type(layer) is nn.Linear:
+                layer.forward = functools.partial(
+                    self._visit, layer.forward, -1, layer.out_features
+                )
+
+    @contextmanager
+    def computed(self) -> Iterator[None]:
+        self._computes = True
+        try:
+            yield
+        finally:
+            self._computes = False
+
+    def _visit(
+        self, forward: Callable[..., Any], stop: int | None, width: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._computes or not self._passes.is_before_blocks or not args:
+            return forward(*args, **kwargs)
+        return self._like.new_full((*args[0].shape[:stop], width), torch.nan)

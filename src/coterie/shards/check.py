@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -13,41 +14,61 @@ from torch import Tensor
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.attention import check_causal, row_arguments
-from coterie.llm.model import blocks_of
+from coterie.llm.description import blocks_of
 from coterie.llm.seeds import seeded
-from coterie.llm.tiny_copy import WINDOW, tiny_copy
+from coterie.llm.skeleton import new_model
+from coterie.llm.tiny_copy import WINDOW
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
+from coterie.shards.traits import source_key, traits_of
 
 NUM_TOKENS = 2 * WINDOW
 TOLERANCE = 1e-3  # of the largest value in a tensor
 NOISE = 1e-6  # some gradients, such as that of a key's bias, consist only of rounding errors
+TINY = "a tiny split copy of its architecture"
 
 _Comparison = tuple[str, Tensor | None, Tensor | None]  # a name, the result, and the expected one
+
+_passed: set[tuple[str, bool]] = set()  # A server checks each new version of its weights.
 
 
 def check_architecture(source: ModelSource, generates: bool = False) -> None:
     """Raise JobError unless shards of a model give the results of the whole model.
 
-    The logits and all gradients are compared. With `generates`, the logits that are computed with
-    a KV cache are compared in place of the gradients. None of the model's weights are read.
+    The logits and all gradients are compared, for every cut that a plan may use. With `generates`,
+    logits that are computed with a cache replace the gradients. None of the weights are read.
     """
+    tiny = traits_of(source).tiny
+    if (key := (source_key(tiny), generates)) in _passed:
+        return
     with torch.inference_mode(False), torch.enable_grad(), seeded(0, "check"):
-        tiny, whole = tiny_copy(source)
+        whole = new_model(tiny)
         for parameter in whole.parameters():  # zeros and ones could hide a missing operation
             parameter.detach().add_(torch.randn_like(parameter), alpha=0.05)
         check_causal(whole, source.name)
-        try:
-            problem = _find_difference(tiny, whole, generates)
-        except JobError:
-            raise
-        except Exception as error:  # raised by the model's code
-            problem = f"fails ({quoted(error):.200})"
-    if problem:
-        raise JobError(
-            f"{source.name} cannot be split, because a tiny split copy of its architecture "
-            f"{problem}. Use an agent that can hold the whole model, or choose another model."
-        )
+        with refusing_failures(source, TINY):
+            name = _find_difference(tiny, whole, generates)
+    if name:
+        raise _refusal(source, f"{TINY} differs from the whole one in {name}")
+    _passed.add(key)
+
+
+@contextmanager
+def refusing_failures(source: ModelSource, subject: str) -> Iterator[None]:
+    """Turn an exception of the model's code into a JobError that says it cannot be split."""
+    try:
+        yield
+    except JobError:
+        raise
+    except Exception as error:  # An unknown architecture can fail in any way.
+        raise _refusal(source, f"{subject} fails ({quoted(error):.200})") from error
+
+
+def _refusal(source: ModelSource, reason: str) -> JobError:
+    return JobError(
+        f"{source.name} cannot be split, because {reason}. Use an agent that can hold the whole "
+        "model, or choose another model."
+    )
 
 
 class _TensorsInMemory:
@@ -60,20 +81,27 @@ class _TensorsInMemory:
 
 
 def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | None:
-    num_blocks = len(blocks_of(whole))
-    # A block that depends on an earlier one is most likely to be the last, or to need the first.
-    cuts = sorted({0, 1, num_blocks - 1, num_blocks})
+    num_blocks, cuts = len(blocks_of(whole)), (0, *traits_of(tiny).flow.cuts)
     weights: Any = _TensorsInMemory(whole.state_dict())
     options = ShardOptions(trains_all=not generates)
+    # Building a shard is slow, so three are built, and their parts test the other cuts.
     shards = [
         build_shard(tiny, Shard(start, stop, stop == num_blocks), weights, options)
+        for start, stop in itertools.pairwise(sorted({*cuts[:2], *cuts[-2:]}))
+    ]
+    parts = [
+        shard.part(start, stop)
+        for shard in shards
         for start, stop in itertools.pairwise(cuts)
+        if start in shard.shard.blocks
     ]
     tokens_T = torch.randint(1, len(whole.get_input_embeddings().weight), (NUM_TOKENS,))
-    compare = _compare_generation if generates else _compare_training
-    for name, found, expected in compare(whole, shards, tokens_T):
+    comparisons = [_compare_training(whole, parts, tokens_T)]
+    if generates:  # A cache depends on the other blocks of its shard.
+        comparisons = [_compare_generation(whole, each, tokens_T) for each in (parts, shards)]
+    for name, found, expected in itertools.chain(*comparisons):
         if not _is_close(found, expected):
-            return f"differs from the whole one in {name}"
+            return name
     return None
 
 
@@ -90,7 +118,8 @@ def _compare_training(
     yield "its logits", shards[-1].logits(hidden[:, 1:]), logits[:, 1:]
     split_loss = shards[-1].summed_loss(hidden, torch.arange(NUM_TOKENS), labels_T) / NUM_TOKENS
     torch.autograd.backward([F.cross_entropy(logits[0], labels_T), split_loss])
-    found = {name: p.grad for shard in shards for name, p in shard.trained_parameters().items()}
+    trained = {shard.model: shard for shard in shards}.values()  # Parts share their parameters.
+    found = {name: p.grad for shard in trained for name, p in shard.trained_parameters().items()}
     for name, parameter in whole.named_parameters():
         yield f"the gradient of {name}", found.get(name), parameter.grad
 

@@ -10,14 +10,15 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.errors import contradiction
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
+from coterie.llm.description import blocks_of
 from coterie.llm.frozen import freeze
 from coterie.llm.model import (
     MIN_END_BITS,
     adapter_weights,
-    blocks_of,
     initialize_adapter,
 )
 from coterie.llm.seeds import seeded
+from coterie.llm.size import unused_tensors
 from coterie.llm.skeleton import (
     empty_model,
     placeholder,
@@ -34,7 +35,7 @@ ENDS = Shard(0, 0, has_ends=True)
 
 def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[StoredGroup]:
     """Return what a shard reads. Large tensors come first, while there is room to convert them."""
-    own, state = own_tensors(model, blocks_of(model), shard), model.state_dict(keep_vars=True)
+    own, state = _held_tensors(model, shard), model.state_dict(keep_vars=True)
     groups = (group for group in stored_groups(model, stored_names) if state[group.target] in own)
     return sorted(groups, key=lambda group: -state[group.target].numel())
 
@@ -46,7 +47,7 @@ def load_shard(
     device = torch.device(options.device)
     base = empty_model(source, torch.float32 if options.trains_all else options.dtype)
     _compute_buffers(base, shard)
-    check_stored(base, weights.index, own_tensors(base, blocks_of(base), shard))
+    check_stored(base, weights.index, _held_tensors(base, shard))
     loaded = _read(base, shard, weights, options)
     model = with_empty_adapter(base, options.lora)
     blocks = blocks_of(model)
@@ -68,7 +69,7 @@ def load_shard(
 
 def _compute_buffers(model: Any, shard: Shard) -> None:
     """Compute the buffers that no file holds, such as the frequencies of rotary embeddings."""
-    buffers = own_tensors(model, blocks_of(model), shard) & {*model.buffers()}
+    buffers = _held_tensors(model, shard) & {*model.buffers()}
     cpu = torch.device("cpu")
     replace_tensors(model, lambda each: placeholder(each, cpu).clone() if each in buffers else each)
     with seeded(0, "buffers"):
@@ -110,6 +111,10 @@ def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> 
     in_blocks = {tensor for block in blocks for tensor in tensors_of(block)}
     outside = set(tensors_of(model) if shard.has_ends else model.buffers()) - in_blocks
     return outside.union(*(tensors_of(blocks[index]) for index in shard.blocks))
+
+
+def _held_tensors(model: nn.Module, shard: Shard) -> set[Tensor]:
+    return own_tensors(model, blocks_of(model), shard) - unused_tensors(model)
 
 
 def empty_other_blocks(blocks: Sequence[nn.Module], shard: Shard) -> None:

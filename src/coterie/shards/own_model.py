@@ -41,6 +41,8 @@ class OwnShard:
     Each method needs the batch's inputs, from which the model may derive masks for its blocks.
     """
 
+    num_exact_channels = 0
+
     def __init__(self, whole: ModelOnDisk, shard: Shard, task: Supervised, device: str) -> None:
         self.model, self.device = whole.model, torch.device(device)
         self._task = task

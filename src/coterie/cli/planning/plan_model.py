@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.errors import JobError
+from coterie.errors import JobError, format_size
 
 if TYPE_CHECKING:
     from coterie.capacity.model_plan import ModelPlan
     from coterie.model_split import StageMachine
+    from coterie.planner.split.memory import Work
 
 DEFAULT_BATCH, EXAMPLE_TOKENS, CONTEXT_TOKENS = 8, 256, 1024
 
@@ -56,22 +57,50 @@ class ModelPlanOptions:
 
 def plan_model(options: ModelPlanOptions, cluster: Path | None, serves: bool) -> ModelPlan:
     """Plan for the machines of a cluster file, or else for agents on this machine."""
-    from coterie.capacity.model_plan import ModelPlan, described_machines
+    from coterie.capacity.model_plan import described_machines
     from coterie.config.cluster import load_cluster
-    from coterie.config.language_model import LoraSpec
     from coterie.model_split import Generation, Training
 
     _check(options, cluster is not None, serves)
     machines = described_machines(load_cluster(cluster)) if cluster else _local_machines(options)
-    from coterie.data.pretrained.weights import ModelSource
-    from coterie.llm.size import model_size
-
-    lora = None if serves or options.full else LoraSpec()
-    size = model_size(ModelSource.named(str(options.model)), lora)
     batch, tokens = options.batch or DEFAULT_BATCH, options.tokens or EXAMPLE_TOKENS
     training = Training(batch * tokens, tokens, batch, trains_all=options.full, bits=options.bits)
     generation = Generation(options.tokens or CONTEXT_TOKENS, bits=options.bits)
-    return ModelPlan.of(size, generation if serves else training, machines, options.stages)
+    plan = _plan(options, generation if serves else training, machines)
+    return plan if cluster else replace(plan, notes=(*plan.notes, *_memory_notes(machines)))
+
+
+def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -> ModelPlan:
+    from coterie.capacity.model_plan import ModelPlan
+    from coterie.config.language_model import LoraSpec
+    from coterie.data.pretrained.weights import ModelSource
+    from coterie.llm.size import model_size
+    from coterie.model_split import Generation
+    from coterie.shards.split_size import split_size
+
+    source, serves = ModelSource.named(str(options.model)), isinstance(work, Generation)
+    lora = None if serves or options.full else LoraSpec()
+    try:
+        size = split_size(source, lora, serves)
+    except JobError as refusal:
+        if options.given("stages", "bits"):
+            raise
+        return ModelPlan.without_split(model_size(source, lora, serves), work, machines, refusal)
+    return ModelPlan.of(size, work, machines, options.stages)
+
+
+def _memory_notes(machines: list[StageMachine]) -> list[str]:
+    """Say so if the agents have more memory than this machine could give them."""
+    from coterie.machine.memory_limit import agent_memory_bytes
+
+    named_bytes = machines[0].memory_bytes
+    if (here_bytes := agent_memory_bytes(named_bytes, len(machines))) >= named_bytes:
+        return []
+    return [
+        f"The plan assumes {format_size(named_bytes, 'GB')} for each agent, but this machine has "
+        f"only {format_size(here_bytes, 'GB')} for each. The speeds are those of this machine. "
+        "Describe other machines with --cluster."
+    ]
 
 
 def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
@@ -100,7 +129,7 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     num_devices = max(1, len(visible_gpus()))
     num_agents = options.agents or num_devices
     limit = None if options.memory is None else parse_size(options.memory)
-    memory_bytes = agent_memory_bytes(limit, num_agents)
+    memory_bytes = limit or agent_memory_bytes(None, num_agents)
     flops_per_s, read_bytes_per_s = measure_speed(best_device())
     share = min(1.0, num_devices / num_agents)
     # Stages take turns when they generate, so each has at least one core to itself.

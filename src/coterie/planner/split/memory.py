@@ -6,6 +6,7 @@ from `start` up to `stop` at `[start, stop]`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -34,9 +35,13 @@ class Shards:
 
     def total(self, field: str, ends_factor: float = 1.0) -> Matrix:
         """Sum a field of `PartSize` over each shard."""
-        sums = np.cumsum([0.0, *(getattr(block, field) for block in self.size.blocks)])
         ends = self.has_ends * ends_factor * float(getattr(self.size.ends, field))
-        return np.asarray(np.maximum(0.0, sums[None, :] - sums[:, None]) + ends)
+        return self.summed([getattr(block, field) for block in self.size.blocks]) + ends
+
+    def summed(self, by_block: Sequence[float]) -> Matrix:
+        """Sum a value over the blocks of each shard."""
+        sums = np.cumsum([0.0, *by_block])
+        return np.asarray(np.maximum(0.0, sums[None, :] - sums[:, None]))
 
     def largest(self, field: str) -> float:
         """Return the largest value of a field of `PartSize` that a shard can contain."""
@@ -48,6 +53,20 @@ class Shards:
         """The number of blocks in each shard, which is negative below the diagonal."""
         edges = np.arange(len(self.size.blocks) + 1.0)
         return edges[None, :] - edges[:, None]
+
+    @property
+    def is_valid(self) -> NDArray[np.bool_]:
+        """Whether each shard holds something, and begins and ends at a valid cut."""
+        is_cut = np.isin(np.arange(len(self.size.blocks) + 1), [*self.size.cuts])
+        return (self.num_blocks >= (0 if self.has_ends else 1)) & is_cut[:, None] & is_cut[None, :]
+
+    @property
+    def extra_values(self) -> Matrix:
+        """The values per token that each shard receives and sends besides one of `hidden_size`."""
+        cuts, width = self.size.cuts, self.size.hidden_size
+        extra = np.array([cuts.get(n, width) - width for n in range(len(self.size.blocks) + 1)])
+        embedded = self.has_ends * extra[0]
+        return np.asarray(np.maximum(0.0, extra[:, None] + extra[None, :] + embedded))
 
 
 @dataclass(frozen=True)
@@ -72,8 +91,9 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
     if isinstance(work, Training):
         values_SS = _state_values(shards, work) + _activation_values(shards, mode)
     else:
-        values_SS = work.context_tokens * shards.total("cache_values")
-        values_SS += work.batch_tokens * shards.largest("saved_values")
+        cached = (block.cached_values(work.context_tokens) for block in shards.size.blocks)
+        values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
+        values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
         held_SS += _padding_bytes(shards, mode.bits)
     return held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
 
@@ -98,9 +118,11 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
 def _activation_values(shards: Shards, mode: StageMode) -> Matrix:
     size, block_values = shards.size, shards.largest("saved_values")
     if mode.recomputes:
-        kept_SS = mode.num_in_flight * size.hidden_size * shards.num_blocks + block_values
+        hidden_values = size.cuts[len(size.blocks)]
+        kept_SS = mode.num_in_flight * hidden_values * shards.num_blocks + block_values
     else:
         kept_SS = mode.num_in_flight * shards.total("saved_values")
+    kept_SS = kept_SS + (mode.num_in_flight + 1) * shards.extra_values  # with one gradient
     logits = shards.has_ends * 3 * min(mode.num_tokens, LOSS_TOKENS) * size.vocabulary_size
     return mode.num_tokens * (kept_SS + block_values / 2) + logits
 
@@ -111,10 +133,12 @@ def fits_whole(size: ModelSize, work: Work, memory_bytes: int) -> bool:
     Loading maps the model's files beside its float32 weights. Training all weights also keeps a
     copy for synchronisation, and one of the whole state while it is saved.
     """
-    mode, extra_bytes = StageMode(32), size.params * size.stored_bits / 8
+    num_params = size.params + size.encoder_params
+    mode, extra_bytes = StageMode(32), num_params * size.stored_bits / 8
     if isinstance(work, Training):
         mode = StageMode(32, True, work.longest_tokens)
         if work.trains_all:
             extra_bytes = VALUE_BYTES * size.params * (3 + work.optimizer_values)
+    extra_bytes += VALUE_BYTES * size.encoder_params
     needed_bytes = PROCESS_BYTES + stage_bytes(Shards(size, True), work, mode)[0, -1] + extra_bytes
     return bool(SAFETY_FACTOR * needed_bytes <= memory_bytes)

@@ -14,20 +14,21 @@ from coterie.errors import JobError
 from coterie.model_split import (
     Generation,
     ModelSize,
-    PlannedStage,
     SplitPlan,
     StageMachine,
     Training,
     max_in_flight,
 )
+from coterie.planner.split.caches import with_caches
 from coterie.planner.split.memory import (
     PROCESS_BYTES,
     SAFETY_FACTOR,
     VALUE_BYTES,
+    Matrix,
     Shards,
     Work,
 )
-from coterie.planner.split.reasons import describe_shortage, explain_split
+from coterie.planner.split.reasons import describe_groups, describe_shortage, explain_split
 from coterie.planner.split.stage_costs import StageCosts, best_shards
 
 Layout = tuple[tuple[StageMachine, ...], ...]  # the machines of each pipeline
@@ -37,7 +38,6 @@ MICRO_TOKENS = (64, 128, 256, 512, 2048)
 CALL_S = 0.0005  # of a request and its response, without a link
 MIN_GAIN_PER_AGENT = 1.02
 MIN_GAIN_OF_CHANGE = 1.15  # Moving a cut costs the time to load weights.
-MAX_CACHED_CONTEXTS = 16
 SHORTAGE_STEP_BYTES = 10**7
 LENGTH_STEP_TOKENS = 64
 # The cuts minimise the sum of the stages' times to this power. A high power balances a pipeline,
@@ -86,15 +86,22 @@ def plan_split(
             return previous
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
     reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
-    return replace(best, reasons=reasons)
+    limits = describe_groups(size) if len(machines) > 1 else ()
+    return replace(best, reasons=(*reasons, *limits))
 
 
 def _check_num_stages(size: ModelSize, num_stages: int | None) -> None:
-    if num_stages and num_stages > len(size.blocks) + 1:
+    if not num_stages or num_stages <= len(size.cuts):
+        return
+    if size.groups:
         raise JobError(
-            f"The model has only {len(size.blocks)} blocks, so it cannot be split into "
-            f"{num_stages} stages. Choose fewer stages."
+            f"The model cannot be split into {num_stages} stages. {describe_groups(size)[0]} "
+            f"Choose at most {len(size.cuts)} stages."
         )
+    raise JobError(
+        f"The model has only {len(size.blocks)} blocks, so it cannot be split into "
+        f"{num_stages} stages. Choose fewer stages."
+    )
 
 
 def lacking_bytes(
@@ -121,11 +128,15 @@ def _shortage(
     known = machines or [StageMachine("", 0, PROCESS_BYTES, 1.0, 1.0)]
     extra_bytes = lacking_bytes(size, work, known, num_stages)
     missing_bytes = extra_bytes * (num_stages or len(known))
-    are_too_small = not any(map(_Search(size, work).holds_ends, known))
+    search = _Search(size, work)
+    groups_fit = all(any(search.holds(each, group) for each in known) for group in size.groups)
+    are_too_small = not (groups_fit and any(map(search.holds_ends, known)))
     bits = _fitting_bits(size, work, known, num_stages)
     text = describe_shortage(
         work, len(machines), missing_bytes, extra_bytes, num_stages, bits, are_too_small
     )
+    if not groups_fit:
+        text = " ".join([text, *describe_groups(size)])
     if isinstance(work, Training) and (length := _fitting_length(size, work, known, num_stages)):
         text += f" The model also fits with shorter examples: --max-length {length}"
     return NotEnoughMemory(text, missing_bytes)
@@ -178,7 +189,7 @@ class _Search:
     """Predicts the speed of every layout that is worth comparing."""
 
     def __init__(self, size: ModelSize, work: Work) -> None:
-        self._size, self._work = size, work
+        self._size, self._work, self._cuts = size, work, size.cuts
         self._costs = functools.lru_cache(maxsize=128)(self._compute_costs)
 
     def plans(
@@ -211,6 +222,10 @@ class _Search:
     def holds_ends(self, machine: StageMachine) -> bool:
         """Return whether a machine can hold the embeddings and the head, which are never split."""
         return math.isfinite(self._costs(machine, 0, 1).seconds_SS[-1, -1])
+
+    def holds(self, machine: StageMachine, blocks: range) -> bool:
+        """Return whether a machine can hold some blocks in a stage that is not the last."""
+        return math.isfinite(self._costs(machine, 1, 1).seconds_SS[blocks.start, blocks.stop])
 
     def _compute_costs(self, machine: StageMachine, num_later: int, num_tokens: int) -> StageCosts:
         num_in_flight = 1
@@ -247,11 +262,11 @@ class _Search:
     ) -> SplitPlan:
         """Predict a step as one trip through the stages and a period per later micro-batch."""
         # For each micro-batch, a stage sends an activation and a gradient, and receives the same.
-        sent_bytes = 2 * plan.micro_tokens * self._token_bytes(layout)
-        link_s = _transfer_s(layout, sent_bytes)
+        sent_bytes_N = 2 * plan.micro_tokens * self._token_bytes(plan)
+        link_s = _transfer_s(layout, sent_bytes_N)
         periods_s = [max(*row, link_s) for row in seconds]
         trips_s = [
-            sum(row_s) + 2 * _trip_s(row, sent_bytes / 2)
+            sum(row_s) + 2 * _trip_s(row, sent_bytes_N / 2)
             for row, row_s in zip(layout, seconds, strict=True)
         ]
         num_micro = max(len(layout), math.ceil(work.step_tokens / plan.micro_tokens))
@@ -262,13 +277,15 @@ class _Search:
         if len(layout) > 1:
             field = "params" if work.trains_all else "adapter_params"
             gradient_bytes = VALUE_BYTES * Shards(self._size, True).total(field)[0, -1]
-            step_s += 2 * _transfer_s(layout, float(gradient_bytes) / len(layout[0]))
+            step_s += 2 * _transfer_s(
+                layout, np.full(len(layout[0]), gradient_bytes / len(layout[0]))
+            )
         slowest_s = max(map(max, seconds))
         return replace(
             plan,
             shares=tuple((counts / num_micro).tolist()),
             tokens_per_s=work.step_tokens / step_s,
-            break_even_bytes_per_s=len(plan.stages) * sent_bytes / slowest_s,
+            break_even_bytes_per_s=len(layout) * float(sent_bytes_N.sum()) / slowest_s,
             is_link_bound=link_s > slowest_s,
         )
 
@@ -276,46 +293,47 @@ class _Search:
         self, plan: SplitPlan, work: Generation, layout: Layout, seconds: list[list[float]]
     ) -> SplitPlan:
         """Predict the speed with one client for each pipeline, and give spare memory to caches."""
-        token_bytes = self._token_bytes(layout)
-        trips_s = [_trip_s(row, token_bytes) for row in layout]
+        token_bytes_N = self._token_bytes(plan)
+        trips_s = [_trip_s(row, token_bytes_N) for row in layout]
         rates = [1 / (sum(row) + trip_s) for row, trip_s in zip(seconds, trips_s, strict=True)]
         memory_bytes = {each.name: each.memory_bytes for row in layout for each in row}
-
-        def cache_bytes(stage: PlannedStage) -> int:
-            return VALUE_BYTES * sum(part.cache_values for part in self._size.parts(stage.shard))
-
-        spare_tokens = [
-            (memory_bytes[stage.agent] / SAFETY_FACTOR - stage.peak_bytes) / cache_bytes(stage)
-            for stage in plan.stages
-            if cache_bytes(stage)
-        ]
-        extra = int(min([(MAX_CACHED_CONTEXTS - 1) * work.context_tokens, *spare_tokens]))
-        pipelines = tuple(
-            tuple(replace(s, peak_bytes=s.peak_bytes + extra * cache_bytes(s)) for s in row)
-            for row in plan.pipelines
-        )
-        return SplitPlan(
-            pipelines,
+        return replace(
+            with_caches(plan, self._size, work, memory_bytes),
             shares=tuple(rate / sum(rates) for rate in rates),
             tokens_per_s=sum(rates),
-            cache_tokens=work.context_tokens + extra,
-            break_even_bytes_per_s=2 * len(layout[0]) * token_bytes / sum(seconds[0]),
+            break_even_bytes_per_s=2 * float(token_bytes_N.sum()) / sum(seconds[0]),
             is_link_bound=trips_s[0] > sum(seconds[0]),
         )
 
-    def _token_bytes(self, layout: Layout) -> int:
-        return VALUE_BYTES * self._size.hidden_size if len(layout[0]) > 1 else 0
+    def _token_bytes(self, plan: SplitPlan) -> Matrix:
+        """Return the mean of what each stage (N) receives and sends for a token."""
+        if len(stages := plan.pipelines[0]) == 1:
+            return np.zeros(1)
+        received_N = np.array([self._cuts[stage.shard.start] for stage in stages], dtype=float)
+        # The last stage sends the embeddings, which the first one receives.
+        return np.asarray(VALUE_BYTES * (received_N + np.roll(received_N, -1)) / 2)
 
 
-def _trip_s(machines: Sequence[StageMachine], num_bytes: float) -> float:
+def _trip_s(machines: Sequence[StageMachine], num_bytes_N: Matrix) -> float:
     """Return the time in which a tensor travels from the coordinator to each stage and back."""
-    return sum(CALL_S + 2 * (m.latency_s + num_bytes / m.link_bytes_per_s) for m in machines)
+    pairs = zip(machines, map(float, num_bytes_N), strict=True)
+    return sum(
+        CALL_S + 2 * (m.latency_s + num_bytes / m.link_bytes_per_s) for m, num_bytes in pairs
+    )
 
 
-def _transfer_s(layout: Layout, num_bytes: float) -> float:
-    """Return the time in which every remote machine sends this many bytes to the coordinator.
+def _transfer_s(layout: Layout, num_bytes_N: Matrix) -> float:
+    """Return the time in which every remote machine sends its stage's bytes to the coordinator.
 
     The coordinator's own link is assumed to be as fast as the best link that was measured.
     """
-    rates = [m.link_bytes_per_s for row in layout for m in row if m.link_bytes_per_s < math.inf]
-    return num_bytes * max(1 / min(rates), len(rates) / max(rates)) if rates else 0.0
+    links = [
+        (float(num_bytes), machine.link_bytes_per_s)
+        for row in layout
+        for machine, num_bytes in zip(row, num_bytes_N, strict=True)
+        if machine.link_bytes_per_s < math.inf
+    ]
+    if not links:
+        return 0.0
+    shared_s = sum(num_bytes for num_bytes, _ in links) / max(rate for _, rate in links)
+    return max(shared_s, *(num_bytes / rate for num_bytes, rate in links))

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from coterie.errors import format_size
-from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
+from coterie.model_split import ModelSize, PlannedStage, SplitPlan, StageMachine, Training
 from coterie.planner.split.memory import Work
+
+MAX_SHOWN_GROUPS = 4
 
 
 def describe_layout(plan: SplitPlan) -> str:
@@ -44,6 +46,16 @@ def explain_split(
             f"The coordinator's link becomes the bottleneck below {_number(mbit_per_s)} Mbit/s."
         )
     return tuple(reasons)
+
+
+def describe_groups(size: ModelSize) -> tuple[str, ...]:
+    """Say which blocks cannot be separated, if there are any."""
+    if not (spans := [f"{group[0]} to {group[-1]}" for group in size.groups]):
+        return ()
+    if len(spans) == 1:
+        return (f"Blocks {spans[0]} share keys or other state, so one agent must hold them all.",)
+    listed = ", ".join(spans[:MAX_SHOWN_GROUPS]) + (", ..." if spans[MAX_SHOWN_GROUPS:] else "")
+    return (f"No cut may divide a group of blocks that share keys or other state ({listed}).",)
 
 
 def _alternatives(best: SplitPlan, plans: Sequence[SplitPlan]) -> Iterator[str]:

@@ -41,8 +41,7 @@ class StageCosts:
         modes = _modes(shards.size, work, num_tokens, num_in_flight)
         peaks = machine.base_bytes + np.stack([stage_bytes(shards, work, mode) for mode in modes])
         seconds = np.stack([_seconds(machine, shards, work, mode, num_tokens) for mode in modes])
-        is_shard = shards.num_blocks >= (0 if shards.has_ends else 1)
-        fits = is_shard & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
+        fits = shards.is_valid & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
         return cls(machine, modes, np.where(fits, seconds, np.inf), peaks)
 
     @property

@@ -6,6 +6,7 @@ import math
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.config.support import unsupported
@@ -13,6 +14,7 @@ from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
+from coterie.llm.description import AUTO_CLASSES, model_class
 from coterie.llm.size import model_size
 from coterie.llm.skeleton import empty_model
 from coterie.llm.stored_layout import check_stored
@@ -22,6 +24,7 @@ from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
+from coterie.shards.split_size import split_size
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.transfer import send_files
 from coterie.stages.weights import provide_weights
@@ -36,7 +39,16 @@ def is_causal_source(source: Source) -> bool:
         return False
     config = load_config(str(source.path), None, False)
     names = [] if config.is_encoder_decoder else config.architectures or []
-    return any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in names)
+    is_named = any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in names)
+    return is_named or (bool(names) and _names_its_class(config))
+
+
+def _names_its_class(config: Any) -> bool:
+    """Check whether a checkpoint names a class that continues a text, such as a wrapper."""
+    import transformers
+
+    known = getattr(transformers, AUTO_CLASSES[model_class(config)]).get(type(config), None)
+    return getattr(known, "__name__", None) in config.architectures
 
 
 def fits_one_process(source: Source, memory_bytes: int) -> bool:
@@ -46,7 +58,8 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
     except JobError:
         return True
     if source.is_huggingface:  # It is loaded in the precision of its files.
-        return PROCESS_BYTES + size.params * size.stored_bits / 8 <= memory_bytes
+        num_params = size.params + size.encoder_params
+        return PROCESS_BYTES + num_params * size.stored_bits / 8 <= memory_bytes
     return fits_whole(size, Generation(context_tokens=0), memory_bytes)
 
 
@@ -106,8 +119,9 @@ class GenerationWeights:
     @cached_property
     def size(self) -> ModelSize:
         """The model's size, with the precision of its files and not that of its configuration."""
+        size = split_size(self.model, self.lora, generates=True)
         largest = max(self.stored.index.values(), key=lambda each: each.num_bytes)
-        return replace(model_size(self.model, self.lora), stored_bits=8 * largest.dtype.itemsize)
+        return replace(size, stored_bits=8 * largest.dtype.itemsize)
 
     async def load(self, agent: RemoteAgent, stage: PlannedStage) -> bool:
         """Make an agent hold a shard, and return whether it can read prompts in chunks."""

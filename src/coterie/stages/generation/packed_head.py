@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -56,7 +56,7 @@ class _SlicedHead(nn.Module):
 
 def _read_embeddings(read: ReadRows, module: Any, inputs: tuple[Tensor]) -> Tensor:
     """Give the module a table of only these tokens, so that its own scaling still applies."""
-    (tokens,) = inputs
-    rows = torch.cat([read(slice(token, token + 1)) for token in tokens.flatten().tolist()])
+    tokens, indices = inputs[0].unique(return_inverse=True)
+    rows = torch.cat([read(slice(token, token + 1)) for token in tokens.tolist()])
     module.weight = nn.Parameter(rows.float(), requires_grad=False)
-    return torch.arange(len(rows)).view_as(tokens)
+    return cast(Tensor, indices)

@@ -23,8 +23,10 @@ def gradient_codec(codec: str) -> str:
     return EXACT if codec == EXACT else BFLOAT16
 
 
-def encode(hidden: Tensor, codec: str) -> dict[str, Tensor]:
+def encode(hidden: Tensor, codec: str, num_exact: int = 0) -> dict[str, Tensor]:
     """Return the tensors to send for hidden states, whose last axis holds the channels.
+
+    The last `num_exact` channels are sent unchanged.
 
     >>> hidden = torch.linspace(-1, 1, 200).reshape(2, 100)
     >>> float((decode(encode(hidden, INT8), "cpu") - hidden).abs().max()) < 1 / 250
@@ -33,6 +35,9 @@ def encode(hidden: Tensor, codec: str) -> dict[str, Tensor]:
     hidden = hidden.detach()
     if codec == EXACT:
         return {"hidden": hidden.cpu()}
+    if num_exact:
+        lossy, exact = hidden.split([hidden.shape[-1] - num_exact, num_exact], -1)
+        return {**encode(lossy, codec), "exact": exact.cpu()}
     like = torch.empty(0, dtype=hidden.dtype)
     if codec == BFLOAT16:
         return {"hidden": hidden.bfloat16().cpu(), "like": like}
@@ -58,4 +63,5 @@ def decode(tensors: Mapping[str, Tensor], device: torch.device | str) -> Tensor:
         scales_TD = tensors["scales"].to(device).repeat_interleave(GROUP_CHANNELS, -1)
         hidden = hidden * scales_TD[..., : hidden.shape[-1]]
         hidden[..., tensors["channels"].to(device)] = tensors["outliers"].to(device)
-    return hidden.to(tensors["like"].dtype) if "like" in tensors else hidden
+    hidden = hidden.to(tensors["like"].dtype) if "like" in tensors else hidden
+    return torch.cat([hidden, tensors["exact"].to(device)], -1) if "exact" in tensors else hidden

@@ -6,7 +6,7 @@ import asyncio
 import importlib
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -18,12 +18,14 @@ from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.llm.chat_examples import Example
 from coterie.llm.packing import count_labels, input_length, pack
-from coterie.llm.size import model_size, trained_layout
-from coterie.llm.tiny_copy import can_pack
+from coterie.llm.size import trained_layout
+from coterie.llm.skeleton import empty_model
+from coterie.llm.stored_layout import stored_groups
 from coterie.machine.precision import fastest_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
-from coterie.shards.check import check_architecture
+from coterie.shards.split_size import split_size
+from coterie.shards.traits import traits_of
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
@@ -37,9 +39,8 @@ class SplitLanguageModel:
         spec = _spec_of(job)
         self.data = LanguageModel(job.name, spec, job.root)
         self._source = source = ModelSource.of(spec, job.root)
-        self.size, self.layout = model_size(source, spec.lora), trained_layout(source, spec.lora)
+        self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
         self.data.check_tokens(self.size.vocabulary_size)
-        check_architecture(source)
         self.work = _work(self.data.examples.train, job.batch, spec)
         self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
         self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
@@ -47,7 +48,7 @@ class SplitLanguageModel:
         self.warnings: Sequence[str] = self.data.examples.notes
         if spec.precision == "bfloat16" and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
-        self._can_pack = can_pack(source)
+        self._can_pack = traits_of(source).can_pack
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
@@ -75,9 +76,16 @@ class SplitLanguageModel:
         """Return the mean loss on the held-out examples."""
         return {TEST_LOSS: await stages.evaluate(self.validation_batches(max_tokens))}
 
-    def constants(self) -> Sequence[tuple[str, torch.Tensor]]:
-        """Return nothing, because the base model has everything that is not trained."""
-        return ()
+    def constants(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the encoders and buffers, which make the checkpoint of all weights complete."""
+        if not self.work.trains_all:
+            return
+        model, weights = empty_model(self._source), open_weights(self._source)
+        state = model.state_dict(keep_vars=True)
+        for group in stored_groups(model, weights.index):
+            if not state[group.target].requires_grad:
+                for name, values in group.load(model, weights.read).items():
+                    yield name, values.to(state[name].dtype)
 
     async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
         """Give an agent the pretrained weights that it lacks, and describe the model."""

@@ -110,7 +110,7 @@ class TrainingStage:
     def embed(self, request: Message) -> Message:
         """Return the input of the first block."""
         with torch.no_grad():
-            return Message(tensors=encode(self._embed(request), request.values["codec"]))
+            return Message(tensors=self._encode(self._embed(request), request))
 
     @_of_current_plan
     def embed_backward(self, request: Message) -> None:
@@ -123,7 +123,7 @@ class TrainingStage:
         """Run the blocks on a micro-batch, and keep what its backward pass needs."""
         hidden = self._forward(request, functools.partial(self._run_blocks, request))
         values = {"needs_gradient": hidden.requires_grad}
-        return Message(values, encode(hidden, request.values["codec"]))
+        return Message(values, self._encode(hidden, request))
 
     @_of_current_plan
     def backward(self, request: Message) -> Message:
@@ -168,6 +168,9 @@ class TrainingStage:
     def _backward(self, request: Message, gradients: list[Tensor] | None) -> dict[str, Tensor]:
         found = self._held.passes.backward(request.values["number"], gradients)
         return encode(found[0], gradient_codec(request.values["codec"])) if found else {}
+
+    def _encode(self, hidden: Tensor, request: Message) -> dict[str, Tensor]:
+        return encode(hidden, request.values["codec"], self._held.shard.num_exact_channels)
 
     def _embed(self, request: Message) -> Tensor:
         tensors, seed = request.tensors, request.values["seed"]

@@ -43,6 +43,9 @@ class TrainedShard(Protocol):
     @property
     def model(self) -> nn.Module: ...
 
+    @property
+    def num_exact_channels(self) -> int: ...
+
     def embed(self, inputs: Tensor, positions: Tensor, /, *, seed: int) -> Tensor: ...
 
     def run_blocks(

@@ -1,0 +1,42 @@
+"""What a tiny copy of a model shows about how its shards must run."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+
+import torch
+
+from coterie.data.pretrained.weights import ModelSource
+from coterie.llm.attention import enable_packing, is_packed
+from coterie.llm.description import blocks_of
+from coterie.llm.tiny_copy import tiny_copy
+from coterie.shards.flow import Flow, trace_flow
+
+
+@dataclass(frozen=True)
+class Traits:
+    """The properties of an architecture, and the tiny copy on which they were measured."""
+
+    flow: Flow
+    can_pack: bool  # whether results stay the same when several examples share a row
+    tiny: ModelSource
+
+
+_known: dict[str, Traits] = {}
+
+
+def traits_of(source: ModelSource) -> Traits:
+    """Measure an architecture once in each process. Raise JobError if it has no tiny copy."""
+    if source_key(source) not in _known:
+        with torch.inference_mode(False):
+            tiny, model = tiny_copy(source)
+            flow = trace_flow(model.requires_grad_(), blocks_of(model))
+            enable_packing(model)
+        _known[source_key(source)] = _known[source_key(tiny)] = Traits(flow, is_packed(model), tiny)
+    return _known[source_key(source)]
+
+
+def source_key(source: ModelSource) -> str:
+    """Return a text that identifies a model, whichever files hold its weights."""
+    return json.dumps(replace(source, files=None, stamp="").to_json(), default=str)
