@@ -212,7 +212,7 @@ def test_reasoning_that_is_not_trained_on_is_reported(tmp_path, source, options,
     assert served_responses(tokenizer, data, messages) == ["A<end>"]
     [note] = [note for note in data.notes if "The reasoning" in note]
     assert "is not trained on" in note
-    assert note.endswith("line 1.")
+    assert note.endswith("record 1.")
 
 
 @pytest.mark.parametrize(
