@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from coterie.errors import JobError
+from coterie.errors import JobError, quoted
+from coterie.llm.description import wrappers_of
+from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import base_model, device_of
 
-PLAIN, PACKED = "sdpa", "coterie_packed"  # names of attention implementations in transformers
+# The names of attention implementations in transformers.
+PLAIN, PACKED, PROBED = "sdpa", "coterie_packed", "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # of the largest logit
@@ -36,7 +40,8 @@ def row_arguments(tokens_T: Tensor, lengths: Sequence[int]) -> dict[str, Any]:
 def enable_packing(model: Any) -> None:
     """Let a model accept packed rows, if that gives the results of separate examples.
 
-    It does not for models with recurrent or convolutional layers, or with their own attention.
+    It does not for models with recurrent or convolutional layers, with their own attention, or with
+    an indexer that chooses among the keys of the whole row.
     """
     if _implementation(model) != PLAIN or not model.is_backend_compatible():
         return
@@ -44,14 +49,16 @@ def enable_packing(model: Any) -> None:
     tokens_T = _probe_tokens(model)
     with torch.no_grad():
         alone = model(**row_arguments(tokens_T[first:], [second])).logits[0].float()
-    use_packed_attention(model)
+    _use_probed_attention(model)
     try:
         logits, influence_T = _trace(model, tokens_T, PROBE_LENGTHS, -1)
         error = (logits[first:] - alone).abs().max() / alone.abs().max()
         is_exact = influence_T[:first].max() <= MAX_LEAK and error <= TOLERANCES[model.dtype]
     except (TypeError, ValueError, RuntimeError):
         is_exact = False
-    if not is_exact:
+    if is_exact:
+        use_packed_attention(model)
+    else:
         model.set_attn_implementation(PLAIN)
 
 
@@ -66,13 +73,64 @@ def use_packed_attention(model: Any) -> None:
 
 
 def check_causal(model: nn.Module, name: str) -> None:
-    """Raise JobError if a model can see the tokens that it is trained to predict."""
+    """Raise JobError if a model cannot be trained on text, or sees the tokens that it predicts."""
     tokens_T = _probe_tokens(model)
-    if _trace(model, tokens_T, [len(tokens_T)], 1)[1][2:].max() > MAX_LEAK:
+    try:
+        with _training(wrappers_of(model)):  # Some ask for further inputs only in training.
+            _, influence_T = _trace(model, tokens_T, [len(tokens_T)], 1)
+    except Exception as error:  # raised by the model's code
+        if is_out_of_memory(error):
+            raise
+        raise JobError(
+            f"{name} cannot be trained on text alone, because a trial on {len(tokens_T)} tokens "
+            f"fails ({quoted(error):.200}). Choose another causal language model."
+        ) from error
+    if influence_T[2:].max() > MAX_LEAK:
         raise JobError(
             f"{name} reads later tokens, so it is not a causal language model. Choose a model that "
             "generates text, such as HuggingFaceTB/SmolLM2-135M-Instruct."
         )
+
+
+def _use_probed_attention(model: Any) -> None:
+    """Attend by example, and raise ValueError if the model chooses among the keys.
+
+    It does so with its own mask, or with more than one value per token among the options. Such a
+    choice keeps all keys of the short probe, so the logits would not show it.
+    """
+    import transformers
+
+    masks = transformers.AttentionMaskInterface
+    made: list[Tensor | None] = [None]
+
+    def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
+        made.append(masks()[PLAIN](*arguments, **options))
+        return made[-1]
+
+    def attend(*arguments: Any, **options: Any) -> tuple[Tensor, None]:
+        mask = arguments[4] if len(arguments) > 4 else options.get("attention_mask")
+        tensors = (each for each in options.values() if torch.is_tensor(each) and each is not mask)
+        has_indices = any(each.numel() > sum(PROBE_LENGTHS) for each in tensors)
+        if has_indices or not any(mask is each for each in made):
+            raise ValueError("The model chooses the keys that each token attends to.")
+        return _attend_by_example(*arguments, **options)
+
+    transformers.AttentionInterface.register(PROBED, attend)
+    masks.register(PROBED, make_mask)
+    model.set_attn_implementation(PROBED)
+
+
+@contextmanager
+def _training(modules: Sequence[nn.Module]) -> Iterator[None]:
+    """Put these modules into training mode, but not their children, which may use dropout."""
+    before = {module: module.training for module in modules}
+    for module in modules:
+        module.training = True
+    try:
+        yield
+    finally:
+        for module, was_training in before.items():
+            module.training = was_training
 
 
 def _attend_by_example(
@@ -90,13 +148,12 @@ def _attend_by_example(
     lengths = options.pop("example_lengths", None)
     if lengths is None:
         return attend(module, query, key, value, attention_mask, **options)[0], None
-    outputs, start = [], 0
+    outputs = []
     split = (torch.split(each, list(lengths), dim=2) for each in (query, key, value))
     for parts in zip(*split, strict=True):
-        own = slice(start, start + parts[0].shape[2])
+        own = slice(parts[0].shape[2])  # A mask's chunks are counted from the example's start.
         mask = None if attention_mask is None else attention_mask[..., own, own]
         outputs.append(attend(module, *parts, mask, **options)[0])
-        start = own.stop
     return torch.cat(outputs, dim=1), None
 
 
@@ -125,5 +182,14 @@ def _trace(
     with model.get_input_embeddings().register_forward_hook(watch), torch.enable_grad():
         logits = model(**row_arguments(tokens_T, lengths)).logits[0].float()
         (gradient,) = torch.autograd.grad(logits[position].square().sum(), embedded[0])
+    _detach_states(model)
     influence_T = gradient.reshape(len(tokens_T), -1).abs().amax(dim=1).float()
     return logits.detach(), influence_T / influence_T.max()
+
+
+def _detach_states(model: nn.Module) -> None:
+    """Detach the states that layers keep as attributes, because a graph cannot be copied."""
+    for module in model.modules():
+        for name, value in [*vars(module).items()]:
+            if isinstance(value, Tensor) and value.grad_fn is not None:
+                setattr(module, name, value.detach())

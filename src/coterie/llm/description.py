@@ -55,6 +55,11 @@ def check_text_model(model: Any, name: str) -> None:
             f"{name} is a {type(model).__name__}, which has no text model with token embeddings "
             "and a list of blocks. Choose a causal language model."
         )
+    if not hasattr(model, "prepare_inputs_for_generation"):
+        raise JobError(
+            f"{name} is a {type(model).__name__}, which does not generate text token by token. "
+            "Choose a causal language model."
+        )
 
 
 def text_model(model: nn.Module) -> nn.Module:
@@ -65,6 +70,11 @@ def text_model(model: nn.Module) -> nn.Module:
         if _is_model(part) and any(isinstance(each, nn.ModuleList) for each in part.modules()):
             found = part
     return found
+
+
+def wrappers_of(model: nn.Module) -> list[nn.Module]:
+    """Return the modules that contain the text model, beginning with the outermost."""
+    return _ancestors(base_model(model), text_model(model))[:-1]
 
 
 def blocks_of(model: nn.Module) -> list[nn.Module]:
@@ -83,7 +93,7 @@ def encoders_of(model: nn.Module) -> list[nn.Module]:
     if not _is_model(whole) or not whole.config.sub_configs:
         return []
     used = {*_ancestors(whole, text), *_ancestors(whole, whole.get_output_embeddings())}
-    parents = [part for part in _ancestors(whole, text) if part is not text]
+    parents = wrappers_of(whole)
     beside = [child for parent in parents for child in parent.children() if child not in used]
     # A model without any encoder may still have a final norm beside its text model.
     is_wrapper = whole.config.get_text_config() is not whole.config
@@ -122,8 +132,7 @@ def _is_model(module: nn.Module) -> bool:
 def _inner_encoders(text: nn.Module) -> list[nn.Module]:
     """Return the other models that a text model contains, such as the vision tower of Idefics."""
     embeddings = _embeddings(text)
-    parts = (part for child in text.children() for part in (child, *child.children()))
-    return [part for part in parts if _is_model(part) and embeddings not in part.modules()]
+    return [part for part in text.modules() if _is_model(part) and embeddings not in part.modules()]
 
 
 def _ancestors(root: nn.Module, module: nn.Module | None) -> list[nn.Module]:

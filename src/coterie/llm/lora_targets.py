@@ -71,8 +71,22 @@ def _default_layers(module: nn.Module, width: int) -> Iterator[nn.Module]:
         if (sizes := _linear_sizes(child)) is None:
             yield from _default_layers(child, width)
         # Recurrent kernels read the weights of later projections directly, and skip an adapter.
-        elif not is_recurrent or sizes[0] == width != sizes[1]:
+        elif (not is_recurrent or sizes[0] == width != sizes[1]) and _is_dense(child, sizes):
             yield child
+
+
+def _is_dense(layer: Any, sizes: tuple[int, int]) -> bool:
+    """Check that a layer maps all inputs to all outputs, which a grouped linear layer does not."""
+    if type(layer).forward is nn.Linear.forward:
+        return True
+    weights = {n: torch.empty(p.shape, device="meta") for n, p in layer.named_parameters()}
+    try:
+        output = torch.func.functional_call(
+            layer, weights, torch.empty(1, 1, sizes[0], device="meta")
+        )
+    except (RuntimeError, TypeError, ValueError):
+        return False
+    return isinstance(output, Tensor) and output.shape == (1, 1, sizes[1])
 
 
 def _num_experts(module: nn.Module, siblings: Sequence[nn.Module]) -> int:
