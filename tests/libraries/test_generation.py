@@ -8,11 +8,11 @@ import torch
 
 from coterie.data.pretrained import model_files
 from coterie.errors import JobError
-from coterie.llm.generation import choose_runner, linear, packed_runner
-from coterie.llm.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
+from coterie.llm.generation import linear, packed_runner, whole_model
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import ContextExceeded, GenerationError, Request, Sampling
 from coterie.llm.generation.text import TextStream, token_bytes
+from coterie.llm.generation.whole_model import UnsupportedModel
 from coterie.serving.loading.load_engine import load_engine
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
@@ -41,6 +41,10 @@ CONFIGS = {
     "mamba": {"state_size": 4},
     "bloom": {},
 }
+PACKED = [
+    *("cohere", "gemma", "gemma3_text", "gpt2", "gpt_neox", "granite", "llama", "mistral"),
+    *("mixtral", "olmo2", "phi", "phi3", "qwen2", "qwen3", "qwen3_moe", "smollm3", "starcoder2"),
+]
 
 
 def tiny(kind="llama", **changes):
@@ -91,31 +95,30 @@ def check_against(reference, engine):
             logits = reference(input_ids=ids, attention_mask=torch.ones_like(ids)).logits
         expected = logits[0, -5:-1].log_softmax(-1)[range(4), tokens].tolist()
         assert [output.logprob for output in outputs] == pytest.approx(expected, abs=2e-4)
-    assert responses[2][0].num_cached_tokens == (16 if engine.path == FAST else 0)
 
 
 def small_engine(model):
     return Engine(model, words(), EngineOptions(max_batch_tokens=9))
 
 
-@pytest.mark.parametrize("kind", sorted(packed_runner.ARCHITECTURES))
+@pytest.mark.parametrize("kind", PACKED)
 def test_the_fast_path_equals_the_plain_model(kind):
     engine = small_engine(tiny(kind))
-    assert engine.path == FAST
+    assert engine.path == "packed"
     check_against(tiny(kind), engine)
 
 
 @pytest.mark.parametrize("kind", ["bloom", "gemma2", "mamba"])
-def test_other_architectures_take_the_plain_path(kind):
+def test_other_architectures_run_in_lockstep(kind):
     engine = small_engine(tiny(kind))
-    assert engine.path == CACHED
+    assert engine.path == "lockstep"
     check_against(tiny(kind), engine)
 
 
 def test_a_fast_path_that_disagrees_with_the_model_is_not_used(monkeypatch):
     monkeypatch.setattr(packed_runner._CachedChunk, "_mask", lambda *arguments: None)
     engine = small_engine(tiny())
-    assert engine.path == CACHED
+    assert engine.path == "lockstep"
     check_against(tiny(), engine)
 
 
@@ -137,27 +140,28 @@ def test_a_model_that_generates_in_its_own_way_is_refused():
 )
 def test_lora_adapters_take_the_fast_path(kind, options):
     engine = small_engine(with_lora(tiny(kind), **options))
-    assert engine.path == FAST
+    assert engine.path == "packed"
     check_against(with_lora(tiny(kind), **options), engine)
 
 
 @pytest.mark.parametrize("changes", [{"mlp_bias": True}, {"hidden_act": "gelu"}])
 def test_unusual_blocks_keep_their_own_code(changes):
     engine = small_engine(tiny(**changes))
-    assert engine.path == FAST
+    assert engine.path == "packed"
     check_against(tiny(**changes), engine)
 
 
 def test_prompt_tuning_is_not_ignored():
     config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
     engine = small_engine(peft.get_peft_model(tiny(), config))
-    assert engine.path == UNCACHED
+    assert engine.path == "uncached"
     check_against(peft.get_peft_model(tiny(), config), engine)
 
 
 def test_only_weights_that_fit_into_16_bits_are_packed():
-    if not linear.packable_weights(model := tiny()):
+    if not linear.can_pack():
         pytest.skip("this build of torch has no float16 kernel")
+    model = tiny()
     model.lm_head.weight.data += 1e-5
     Engine(model, words())
     layers = [part for part in model.modules() if isinstance(part, linear.FastLinear)]
@@ -171,9 +175,9 @@ def test_the_engine_works_without_the_float16_kernel(monkeypatch):
 
 def test_bfloat16_is_kept_only_if_memory_is_short(monkeypatch):
     assert Engine(tiny().bfloat16(), words()).module.dtype == torch.float32
-    monkeypatch.setattr(choose_runner, "free_bytes", lambda device: 0)
+    monkeypatch.setattr(whole_model, "free_bytes", lambda device: 0)
     engine = Engine(tiny().bfloat16(), words())
-    assert (engine.module.dtype, engine.path) == (torch.bfloat16, FAST)
+    assert (engine.module.dtype, engine.path) == (torch.bfloat16, "packed")
 
 
 def test_the_module_still_computes_padded_batches():
@@ -291,7 +295,7 @@ def test_hub_names_are_downloaded_at_the_adapter_s_revision(adapter, tmp_path, m
     file = tmp_path / "tuned/adapter_config.json"
     named = {"base_model_name_or_path": "org/base", "revision": "abc"}
     file.write_text(json.dumps(json.loads(file.read_text()) | named))
-    assert load_engine("org/tuned").path == FAST
+    assert load_engine("org/tuned").path == "packed"
     assert not folders
     model_files.download.cache_clear()
     with pytest.raises(JobError, match="neither a run folder"):

@@ -22,7 +22,8 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import launch
 from coterie.llm import loss
 from coterie.llm.attention import enable_packing, is_packed
-from coterie.llm.generation.packed_runner import PackedRunner
+from coterie.llm.generation.request import Limits
+from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.packing import count_labels
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
@@ -99,7 +100,7 @@ def test_generation_in_the_same_process_does_not_change_the_loss() -> None:
     model, rows = tiny("llama"), examples()
     expected = padded_loss(model, rows).item()
     enable_packing(model)
-    PackedRunner(tiny("llama"))  # Both register an attention function with transformers.
+    whole_model_runner(tiny("llama"), Limits(16, 16))  # Both register an attention function.
     assert loss.mean_loss(model, rows) == pytest.approx(expected, rel=1e-5)
 
 

@@ -16,7 +16,7 @@ from coterie.cli import app as cli
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CheckpointError, JobError
-from coterie.llm.generation import linear, packed_runner
+from coterie.llm.generation import linear
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import GenerationError, Request, Sampling
 from coterie.llm.model import adapter_weights, with_adapter
@@ -150,13 +150,16 @@ def in_turn(*actions):
 
 
 @pytest.mark.parametrize(
-    "kind", ["llama", "qwen3", "mistral", "gemma3_text", "gpt2", "qwen3_moe", "gemma2", "bloom"]
+    "kind",
+    ["llama", "qwen3", "mistral", "gemma3_text", "gpt2", "qwen3_moe", "gemma2", "bloom", "mamba"],
 )
 def test_stages_generate_as_the_whole_model(tmp_path, kind):
     with Cluster(saved(tmp_path, kind), "abc").running(num_stages=3) as cluster:
         check(generate(cluster.engine), tiny(kind))
-        check(again := generate(cluster.engine), tiny(kind))
-    assert again[0].num_cached_tokens == (16 if kind in packed_runner.ARCHITECTURES else 0)
+        turns = [[replace(REQUESTS[0], prompt=SHARED * 3 + end)] for end in [(1, 2), (3,) * 9]]
+        check(generate(cluster.engine, turns[0]), tiny(kind), turns[0])
+        check(again := generate(cluster.engine, turns[1]), tiny(kind), turns[1])
+    assert again[0].num_cached_tokens in (16, 48)  # A sliding window returns to a snapshot.
 
 
 def test_batches_overlap_and_a_token_costs_one_call_per_stage(tmp_path):

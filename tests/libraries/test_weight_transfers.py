@@ -18,6 +18,8 @@ from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import CoterieError
+from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.choose_runner import Choice
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.keeper import send_weights
 from coterie.serving.replicas.replica import Replica
@@ -103,7 +105,7 @@ def adapter_run(folder, monkeypatch):
 
 
 def unmerged_runner(*_):
-    return SimpleNamespace(splits_prompts=True)
+    return Choice(SimpleNamespace(layout=CacheLayout()), "packed")
 
 
 def trained_run(folder, monkeypatch):

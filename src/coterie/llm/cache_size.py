@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from coterie.llm.model import blocks_of
+from coterie.llm.description import blocks_of
 from coterie.machine.torch_modules import accepts, base_model, device_of, eval_mode
 
 CACHE_NAMES = ("cache", "past_key_values", "cache_params", "state")
@@ -95,7 +95,8 @@ def layer_sizes(cache_after: Callable[[int], Any]) -> list[CacheSize]:
 def cache_layers(cache: Any) -> list[Any]:
     """Return the layers of a transformers cache. Other kinds of cache have none."""
     layers = getattr(cache, "layers", None)
-    return layers if isinstance(layers, list) else []
+    # The cache of a shard can list a layer several times.
+    return [*{id(each): each for each in layers}.values()] if isinstance(layers, list) else []
 
 
 def is_standard(layer: Any) -> bool:

@@ -4,7 +4,14 @@ import random
 
 import pytest
 
-from coterie.llm.generation.scheduler import Allocate, Batch, Scheduler, Sequence
+from coterie.llm.cache_size import CacheSize
+from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
+from coterie.llm.generation.scheduler import Allocate, Batch, Scheduler, Sequence, Snapshots
+
+FULL = CacheLayout()
+WHOLE_PROMPTS = CacheLayout(splits_prompts=False)
+HYBRID = CacheLayout((CacheSize(token_values=1), CacheSize(state_values=5)), rewind_tokens=0)
+SLIDING = CacheLayout((CacheSize(window_values=1, window_tokens=40),), rewind_tokens=39)
 
 
 class TokenCaches:
@@ -14,17 +21,32 @@ class TokenCaches:
         self.scheduler = scheduler
         self.tokens: dict[int, list[int]] = {}
         self.capacities: dict[int, int] = {}
+        self.snapshots: dict[int, set[int]] = {}
+
+    def apply(self, change) -> None:
+        key = change.id
+        if isinstance(change, Snapshots):
+            assert set(change.positions) - self.snapshots[key] <= {len(self.tokens[key])}
+            self.snapshots[key] = set(change.positions)
+        elif isinstance(change, Allocate):
+            source = self.tokens[change.source] if change.num_copied else []
+            if change.source != key:
+                assert change.num_copied % 16 == 0
+                for layout, _ in self.scheduler.budgets:
+                    can_cut = layout.rewind_tokens is None or len(source) <= layout.rewind_tokens
+                    assert can_cut or change.num_copied in self.snapshots[change.source]
+            self.tokens[key], self.capacities[key] = source[: change.num_copied], change.capacity
+            self.snapshots.setdefault(key, set())
+        else:
+            del self.tokens[key], self.capacities[key], self.snapshots[key]
 
     def step(self) -> Batch:
         batch = self.scheduler.schedule()
         for change in batch.changes:
-            if isinstance(change, Allocate):
-                source = self.tokens[change.source] if change.num_copied else []
-                self.tokens[change.id] = source[: change.num_copied]
-                self.capacities[change.id] = change.capacity
-            else:
-                del self.tokens[change.id], self.capacities[change.id]
-        assert sum(self.capacities.values()) <= self.scheduler.cache_tokens
+            self.apply(change)
+        for layout, total_bytes in self.scheduler.budgets:
+            held = map(layout.num_bytes, self.capacities.values(), self.snapshots.values())
+            assert sum(held) <= total_bytes
         running = {sequence.id: sequence for sequence in self.scheduler.running}
         for chunk in batch.chunks:
             cache, sequence = self.tokens[chunk.id], running[chunk.id]
@@ -82,19 +104,70 @@ def test_the_youngest_sequence_is_preempted_and_continues_later():
     assert sizes(caches.step()) == {1: 5}
 
 
-@pytest.mark.parametrize("splits_prompts", [True, False])
-def test_random_traffic_finishes_within_the_bounds(splits_prompts):
+def turn(caches: TokenCaches, prompt: list[int], num_new: int = 1, **fields) -> Sequence:
+    caches.scheduler.add(sequence := Sequence(random.getrandbits(60), [*prompt], **fields))
+    while len(sequence.tokens) < len(prompt) + num_new:
+        caches.step()
+    caches.scheduler.remove(sequence)
+    return sequence
+
+
+def with_layout(layout: CacheLayout, total_bytes: int = 10_000) -> TokenCaches:
+    return started(cache_tokens=3000, budgets=(CacheBudget(layout, total_bytes),))[0]
+
+
+@pytest.mark.parametrize("layout", [HYBRID, SLIDING])
+@pytest.mark.parametrize("num_new", [1, 24, 89, 300])
+@pytest.mark.parametrize("rewritten", ["nothing", "the response's end", "the prompt's end"])
+def test_overwritten_state_returns_to_a_snapshot_in_every_turn(layout, num_new, rewritten):
+    caches, prompt = with_layout(layout), [*range(1000)]
+    sequence = turn(caches, prompt, num_new)
+    for _ in range(3):
+        num_removed = {"nothing": 0, "the response's end": 3}.get(rewritten, num_new + 30)
+        history = sequence.tokens[: len(sequence.tokens) - num_removed]
+        sequence = turn(caches, [*history, *[7] * 40], num_new)
+        assert len(history) - sequence.num_reused < 70
+
+
+def test_a_system_prompt_gets_a_snapshot_when_it_appears_again():
+    caches = with_layout(HYBRID)
+    chats = [turn(caches, [1] * 100 + [user] * 100) for user in (2, 3, 4, 5)]
+    assert [each.num_reused for each in chats] == [0, 0, 96, 96]
+
+
+def test_a_window_that_is_not_yet_full_needs_no_snapshot():
+    caches = with_layout(SLIDING)
+    assert [turn(caches, [1] * 20 + [user] * 10).num_reused for user in (2, 3)] == [0, 16]
+
+
+def test_snapshots_give_way_to_running_sequences():
+    caches = with_layout(HYBRID, total_bytes=2 * HYBRID.num_bytes(128))
+    caches.scheduler.add(first := Sequence(0, [1] * 100))
+    caches.step(), caches.step()
+    assert first.snapshots == (64,)
+    caches.scheduler.add(Sequence(1, [2] * 10))
+    assert (sizes(caches.step()), first.snapshots) == ({0: 1, 1: 10}, ())
+
+
+def test_a_private_sequence_neither_takes_nor_leaves_a_prefix():
+    caches = with_layout(FULL)
+    assert [turn(caches, [1] * 40, is_private=n != 1).num_reused for n in range(3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("layouts", [[FULL], [WHOLE_PROMPTS], [HYBRID], [FULL, SLIDING, HYBRID]])
+def test_random_traffic_finishes_within_the_bounds(layouts):
     for seed in range(40):
         rng = random.Random(seed)
-        limits = {"cache_tokens": rng.choice([70, 150, 400]), "max_running": rng.choice([1, 3, 8])}
+        limits = {"cache_tokens": rng.choice([140, 300, 800]), "max_running": rng.choice([1, 3, 8])}
         options = {"max_batch_tokens": rng.choice([2, 30]), "block_tokens": rng.choice([4, 32])}
-        caches, _ = started(**limits, **options, splits_prompts=splits_prompts)
+        budgets = tuple(each.budget(limits["cache_tokens"], rng.choice([1, 5])) for each in layouts)
+        caches, _ = started(**limits, **options, budgets=budgets)
         scheduler, lengths = caches.scheduler, {}
-        for number in range(3000):
+        for number in range(6000):
             if number < 60 and rng.random() < 0.3:
-                prompt = [1] * rng.randrange(40) + [rng.randrange(2)] * rng.randrange(1, 20)
+                prompt = [1] * rng.randrange(100) + [rng.randrange(2)] * rng.randrange(1, 20)
                 scheduler.add(sequence := Sequence(number, prompt))
-                lengths[sequence] = rng.randrange(len(prompt) + 1, 71)
+                lengths[sequence] = rng.randrange(len(prompt) + 1, 141)
             if lengths:
                 assert caches.step().chunks
                 assert len(scheduler.running) <= scheduler.max_running

@@ -154,11 +154,12 @@ def model_context_tokens(config: Any) -> int:
     """Return the length of the longest sequence that the engine computes exactly."""
     stated = (getattr(config, key, None) for key in CONTEXT_KEYS)
     limit = next((int(each) for each in stated if each and each > 0), DEFAULT_CONTEXT_TOKENS)
-    rope = getattr(config, "rope_parameters", None) or {}
-    if rope.get("rope_type") == "longrope":
-        # Beyond this length the model switches frequencies, which invalidates all cached keys.
-        key = "original_max_position_embeddings"
-        return min(limit, int(rope.get(key) or getattr(config, key, 0) or limit))
+    stated_rope = getattr(config, "rope_parameters", None) or {}
+    for rope in (stated_rope, *stated_rope.values()):  # Each type of layer may have its own.
+        if isinstance(rope, dict) and rope.get("rope_type") == "longrope":
+            # Beyond this length the model switches frequencies, which invalidates all cached keys.
+            key = "original_max_position_embeddings"
+            limit = min(limit, int(rope.get(key) or getattr(config, key, 0) or limit))
     return limit
 
 

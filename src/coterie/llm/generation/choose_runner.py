@@ -1,157 +1,173 @@
-"""Chooses the fastest way to run a model that gives the logits of the model's own `generate`."""
+"""Chooses the fastest runner for a model or shard, and checks it against the model's own output.
+
+Each runner is offered only where its construction makes it exact. The check is a second guard.
+"""
 
 from __future__ import annotations
 
+import itertools
 import logging
-from collections.abc import Iterator
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Literal, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
-from coterie.errors import JobError, quoted
-from coterie.llm.generation.fused_block import fuse_blocks
-from coterie.llm.generation.linear import packable_weights, replace_linear_layers
-from coterie.llm.generation.packed_runner import PackedRunner, is_known_architecture
-from coterie.llm.generation.plain_runner import PlainRunner
-from coterie.llm.generation.request import Limits
-from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
-from coterie.machine.torch_device import free_bytes
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.llm.cache_size import (
+    MANY_TOKENS,
+    cache_layers,
+    is_standard,
+    layer_sizes,
+    window_of,
+)
+from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.lockstep import Lockstep
+from coterie.llm.generation.lockstep_runner import LockstepRunner
+from coterie.llm.generation.recurrent import forgetful_modules, keeps_state_in_modules
+from coterie.llm.generation.runner import ModelPart, Runner, example_pass
+from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Snapshots
+from coterie.llm.generation.sequence_caches import rewind_tokens
+from coterie.llm.generation.standard_attention import Attention, standard_attention
+from coterie.llm.generation.tokenwise import find_tokenwise
 
-PROBE_PROMPT_TOKENS, PROBE_NEW_TOKENS = 7, 3
-FLOAT32_TOLERANCE, HALF_TOLERANCE = 2e-4, 0.05  # as fractions of the range of the logits
+PROMPT_TOKENS, NEW_TOKENS = 9, 3  # of the check
+FLOAT32_TOLERANCE, HALF_TOLERANCE = 2e-4, 0.05  # as fractions of the range of the outputs
 
-FAST = "Requests share batches and reuse cached prefixes."
-CACHED = "Requests take turns, because batching is not known to be exact for this model."
-UNCACHED = "Every token rereads its whole sequence, because this model's cache cannot be used."
+T = TypeVar("T")
+Path = Literal["packed", "lockstep", "whole prompts", "uncached"]
+
+WHOLE_PROMPTS = (
+    "This model reads each prompt at once, and computes a conversation's history again in every "
+    "turn, because its cache cannot continue a prompt in chunks."
+)
+TOKEN_BY_TOKEN = (
+    "This model reads long prompts slowly, because its {} layers can continue their state only one "
+    "token at a time."
+)
+UNSHARED = (
+    "Requests do not share this model's {} layers, because the result for one token depends on the "
+    "others in its batch. Several requests at once are therefore slow."
+)
 
 _LOGGER = logging.getLogger("coterie.serving")
 
 
-class UnsupportedModel(JobError):
-    """The engine cannot reproduce what a model generates."""
+class Choice(NamedTuple):
+    """A runner. If it is slower than usual, `slow_path` says how and why."""
+
+    runner: Runner
+    path: Path
+    slow_path: str = ""
 
 
-class Runner(Protocol):
-    """Holds a model and its KV caches, and computes the scheduler's batches."""
+class Example(NamedTuple):
+    """A sequence, and the model's own output at the end of its prompt and for each later token."""
 
-    splits_prompts: bool
-
-    def run(self, batch: Batch) -> Tensor:
-        """Compute a batch, and return one row of logits for each chunk that needs them."""
-
-    def clear(self) -> None:
-        """Free all caches."""
+    tokens: tuple[int, ...]
+    expected_NW: Tensor
 
 
-def choose_runner(module: Any, limits: Limits) -> tuple[Runner, str]:
-    """Optimize a module in place, and return its runner with a sentence that describes it.
-
-    Raises:
-        UnsupportedModel: If no runner gives the logits of the module's `generate`.
-    """
-    model: Any = base_model(module.eval())
-    is_tokenwise = _has_tokenwise_adapters(module)
-    is_known = is_tokenwise and is_known_architecture(model)
-    if device_of(module).type == "cpu":
-        _optimize_for_cpu(model, packs=is_known)
-    tolerance = FLOAT32_TOLERANCE if model.dtype.itemsize >= 4 else HALF_TOLERANCE
-    with torch.inference_mode():
-        tokens, expected_TV = _reference(module, limits)
-        for runner, description in _candidates(module, is_known, is_tokenwise):
-            try:
-                error = (_replay(runner, tokens, len(expected_TV)) - expected_TV).abs().max()
-            except Exception:  # An unknown architecture can fail in any way.
-                _LOGGER.debug("%s failed.", type(runner).__name__, exc_info=True)
-                continue
-            if error <= tolerance * (expected_TV.max() - expected_TV.min()):
-                runner.clear()
-                return runner, description
-    raise UnsupportedModel(
-        f"Coterie cannot reproduce the logits that {type(model).__name__} generates from. Use a "
-        "causal language model whose weights are finite."
-    )
+def packable_attention(part: ModelPart) -> dict[int, Attention] | None:
+    """Describe the attention of each layer, if sequences can be computed as one row."""
+    layers = standard_attention(part)
+    if layers and getattr(part.model, "is_quantized", False) and find_tokenwise(part).mixing:
+        return None
+    return layers
 
 
-def _candidates(module: Any, is_known: bool, is_tokenwise: bool) -> Iterator[tuple[Runner, str]]:
-    if is_known:
-        yield PackedRunner(base_model(module)), FAST
-    if is_tokenwise:
-        yield PlainRunner(module, uses_cache=True), CACHED
-    yield PlainRunner(module, uses_cache=False), UNCACHED
-
-
-def _has_tokenwise_adapters(module: Any) -> bool:
-    """Check that any adapters treat each token by itself, which prompt tuning and aLoRA do not."""
-    return all(
-        config.peft_type == "LORA" and not getattr(config, "alora_invocation_tokens", None)
-        for config in getattr(module, "peft_config", {}).values()
-    )
-
-
-def _optimize_for_cpu(model: Any, packs: bool) -> None:
-    """Compute in float32 if the weights fit into memory, since 16 bits are slow on most CPUs."""
-    if getattr(model, "is_quantized", False):
-        return
-    narrow = {name: p.numel() for name, p in model.named_parameters() if p.element_size() < 4}
-    if packs:  # Packed layers keep their size.
-        for name in packable_weights(model):
-            narrow.pop(name, None)
-    if 4 * sum(narrow.values()) < free_bytes("cpu") / 2:
-        if packs:
-            fuse_blocks(model)
-            replace_linear_layers(model)
-        model.float()
-
-
-def _reference(module: Any, limits: Limits) -> tuple[list[int], Tensor]:
-    """Generate a few tokens with transformers, and return all tokens and the logits of the new."""
-    num_prompt = max(1, min(PROBE_PROMPT_TOKENS, limits.context_tokens - PROBE_NEW_TOKENS))
-    generator = torch.Generator().manual_seed(0)
-    prompt = torch.randint(limits.vocabulary_size, (1, num_prompt), generator=generator)
-    prompt = prompt.to(device_of(module))
+def example_length(part: ModelPart) -> int:
+    """Return the length of the check's prompt, which must fill any cache of an unknown kind."""
     try:
-        output = module.generate(
-            input_ids=prompt,
-            attention_mask=torch.ones_like(prompt),
-            do_sample=False,
-            num_beams=1,
-            num_return_sequences=1,
-            max_new_tokens=PROBE_NEW_TOKENS,
-            max_length=None,
-            eos_token_id=None,
-            pad_token_id=0,
-            use_cache=_has_tokenwise_adapters(module),  # PEFT's cache can misplace soft prompts.
-            output_logits=True,
-            return_dict_in_generate=True,
-        )
-    except Exception as error:
-        raise UnsupportedModel(
-            f"{type(base_model(module)).__name__} cannot generate text ({quoted(error):.300}). Use "
-            "a causal language model."
-        ) from error
-    return output.sequences[0].tolist(), torch.cat(output.logits).float()
+        is_known = all(map(is_standard, cache_layers(example_pass(part, 0, 2))))
+    except Exception:  # The runners that need a cache will fail as well.
+        is_known = True
+    wanted = PROMPT_TOKENS if is_known else 2 * MANY_TOKENS + PROMPT_TOKENS
+    return max(1, min(wanted, part.context_tokens - NEW_TOKENS))
 
 
-def _replay(runner: Runner, tokens: list[int], num_new: int) -> Tensor:
-    """Return a runner's logits for the last tokens, in chunks and beside another sequence."""
-    prompt = tokens[:-num_new]
-    other, probe = Sequence(0, prompt[:-4:-1]), Sequence(1, prompt)
-    scheduler = Scheduler(
-        cache_tokens=64, max_batch_tokens=6, block_tokens=8, splits_prompts=runner.splits_prompts
-    )
-    scheduler.add(other)
-    scheduler.add(probe)
-    rows: list[Tensor] = []
-    while len(rows) < num_new:
-        batch = scheduler.schedule()
-        ready = [chunk.id for chunk in batch.chunks if chunk.needs_logits]
-        logits = dict(zip(ready, runner.run(batch), strict=True))
-        scheduler.advance(batch)
-        if other.id in logits:
-            other.tokens.append(tokens[0])
-        if probe.id in logits:
-            rows.append(logits[probe.id].float())
-            probe.tokens.append(tokens[len(probe.tokens)])
+def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) -> Choice | None:
+    """Return the first choice whose runner reproduces the example."""
+    expected = example.expected_NW.float()
+    tolerance = FLOAT32_TOLERANCE if part.dtype.itemsize >= 4 else HALF_TOLERANCE
+    is_finite = expected.isfinite()  # Some models forbid tokens with a logit of minus infinity.
+    if expected.isnan().any() or not is_finite.any():
+        return None
+    allowed = tolerance * (expected[is_finite].max() - expected[is_finite].min())
+    for choice in choices:
+        try:
+            found = _replay(part, choice.runner, example)
+            if torch.allclose(found, expected, rtol=0, atol=float(allowed)):
+                return choice
+            _LOGGER.debug("The %s path is off by %s.", choice.path, (found - expected).abs().max())
+        except Exception:  # An unknown architecture can fail in any way.
+            _LOGGER.debug("The %s path failed.", choice.path, exc_info=True)
+        finally:
+            choice.runner.clear()
+    return None
+
+
+def lockstep_choices(part: ModelPart) -> Iterator[Choice]:
+    """Yield the ways to run a model with its own cache, starting with the fastest."""
+    try:
+        if (cache := example_pass(part, 0, 2)) is None or keeps_state_in_modules(part):
+            return
+        sizes = tuple(layer_sizes(lambda num_tokens: example_pass(part, 0, num_tokens)))
+    except Exception:  # An unknown architecture can fail in any way.
+        _LOGGER.debug("The model's cache cannot be used.", exc_info=True)
+        return
+    layout = CacheLayout(sizes, part.dtype.itemsize, True, rewind_tokens(cache))
+    tokenwise = _attempt(find_tokenwise, part)
+    lockstep = Lockstep(tokenwise.joints if tokenwise else {}, part.device)
+    notes = [UNSHARED.format(_kinds(tokenwise.mixing))] if tokenwise and tokenwise.mixing else []
+    # The check cannot tell how an unknown kind of layer behaves beyond its length.
+    windows = [window_of(each) or 0 for each in cache_layers(cache) if not is_standard(each)]
+    forgetful = _attempt(forgetful_modules, part)
+    if forgetful is not None and max(windows, default=0) <= MANY_TOKENS:
+        slow = [TOKEN_BY_TOKEN.format(_kinds(forgetful))] if forgetful else []
+        runner = LockstepRunner(part, layout, lockstep, forgetful)
+        yield Choice(runner, "lockstep", " ".join([*slow, *notes]))
+    runner = LockstepRunner(part, replace(layout, splits_prompts=False), lockstep)
+    yield Choice(runner, "whole prompts", " ".join([WHOLE_PROMPTS, *notes]))
+
+
+def _attempt(measure: Callable[[ModelPart], T], part: ModelPart) -> T | None:
+    try:
+        return measure(part)
+    except Exception:  # An unknown architecture can fail in any way.
+        _LOGGER.debug("%s failed.", measure.__name__, exc_info=True)
+        return None
+
+
+def _kinds(modules: Iterable[object]) -> str:
+    return " and ".join(sorted({type(each).__name__ for each in modules}))
+
+
+def _replay(part: ModelPart, runner: Runner, example: Example) -> Tensor:
+    """Return a runner's outputs for the example, each computed beside another sequence."""
+    tokens, rows = example.tokens, []
+    num_prompt = len(tokens) - len(example.expected_NW) + 1
+    steps = [*_prompt_steps(tokens, num_prompt, runner.layout)]
+    steps += [((), Chunk(2, n, tokens[n : n + 1], True)) for n in range(num_prompt, len(tokens))]
+    for index, (changes, chunk) in enumerate(steps):
+        other = Chunk(0, index, (tokens[-1 - index % len(tokens)],), True)
+        batch = Batch((Allocate(0, index + 1, 0, index), *changes), (other, chunk))
+        output_1NW = runner.run(batch, part.example_input(other.tokens + chunk.tokens))
+        if chunk.needs_logits:
+            rows.append(output_1NW[0, -1].float())
     return torch.stack(rows)
+
+
+def _prompt_steps(
+    tokens: Sequence[int], num_prompt: int, layout: CacheLayout
+) -> Iterator[tuple[tuple[Change, ...], Chunk]]:
+    """Read a prompt in chunks, the first of which are reused from a sequence that went on."""
+    capacity, fork = len(tokens), num_prompt // 2
+    if not layout.splits_prompts or fork < 2:
+        yield (Allocate(2, capacity, 2, 0),), Chunk(2, 0, tuple(tokens[:num_prompt]), True)
+        return
+    for start, end in itertools.pairwise((0, fork - 1, fork)):
+        yield (Allocate(1, capacity, 1, start),), Chunk(1, start, tuple(tokens[start:end]), False)
+    snapshots = () if layout.rewind_tokens is None else (Snapshots(1, (fork,)),)
+    yield snapshots, Chunk(1, fork, tuple(tokens[:2]), False)
+    yield (Allocate(2, capacity, 1, fork),), Chunk(2, fork, tuple(tokens[fork:num_prompt]), True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import logging
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,16 +16,18 @@ from coterie.llm.generation.base_engine import (
     end_tokens,
     model_context_tokens,
 )
-from coterie.llm.generation.choose_runner import choose_runner
-from coterie.llm.generation.packed_runner import cache_shape
+from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.sampling import sample_output
 from coterie.llm.generation.scheduler import Scheduler, Sequence
+from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
 CACHE_SHARE = 0.25  # of the device's free memory, which several replicas may share
 CPU_BATCH_TOKENS, GPU_BATCH_TOKENS = 256, 2048
+
+_LOGGER = logging.getLogger("coterie.serving")
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,7 @@ class EngineOptions:
     """The resources that an engine may use. None chooses a value that suits the device."""
 
     max_running: int = 32  # the requests that are computed together
-    cache_bytes: int | None = None  # the size of the KV cache, which also limits the context
+    cache_bytes: int | None = None  # for all caches and snapshots, which also limits the context
     max_batch_tokens: int | None = None  # the tokens of one forward pass
 
 
@@ -41,7 +43,8 @@ class Engine(BaseEngine):
     """Generates with a module in this process.
 
     The module is optimized in place. It still computes logits and can `generate`, but it can no
-    longer be trained or saved.
+    longer be trained or saved. `path` names the way in which it is run. If that way is slow,
+    `slow_path` says why, and the engine logs it as a warning.
 
     Raises:
         UnsupportedModel: If the engine cannot reproduce what the module generates.
@@ -53,15 +56,18 @@ class Engine(BaseEngine):
         model: Any = base_model(module)
         config = model.config.get_text_config()
         limits = Limits(model_context_tokens(config), config.vocab_size)
-        self._runner, self.path = choose_runner(module, limits)
+        self._runner, self.path, self.slow_path = whole_model_runner(module, limits)
+        if self.slow_path:
+            _LOGGER.warning("%s", self.slow_path)
+        budget = _cache_budget(self._runner.layout, options.cache_bytes, model.device)
+        context_tokens = budget.longest(limits.context_tokens)
         default_batch_tokens = CPU_BATCH_TOKENS if model.device.type == "cpu" else GPU_BATCH_TOKENS
         self._scheduler = Scheduler(
-            _cache_tokens(model, options.cache_bytes),
+            context_tokens,
             options.max_running,
             options.max_batch_tokens or default_batch_tokens,
-            splits_prompts=self._runner.splits_prompts,
+            budgets=(budget,),
         )
-        context_tokens = min(limits.context_tokens, self._scheduler.cache_tokens)
         self.limits = replace(limits, context_tokens=context_tokens)
         super().__init__(
             tokenizer, end_tokens(model.generation_config, tokenizer), options.max_running
@@ -74,7 +80,7 @@ class Engine(BaseEngine):
         batch = self._scheduler.schedule()
         try:
             with torch.inference_mode():
-                logits_BV = self._runner.run(batch).float().cpu().numpy()
+                logits_BV = self._runner.run(batch)[0].float().cpu().numpy()
         except Exception as error:
             return self._fail_running(error)
         self._scheduler.advance(batch)
@@ -115,18 +121,14 @@ class Engine(BaseEngine):
         self._runner.clear()
 
 
-def _cache_tokens(model: Any, cache_bytes: int | None) -> int:
-    """Return how many tokens the KV cache may hold."""
-    config = model.config.get_text_config()
-    try:
-        token_bytes = math.prod(cache_shape(config, 1)) * int(model.dtype.itemsize)
-    except (AttributeError, TypeError):  # A recurrent model's state does not grow.
-        token_bytes = 1
+def _cache_budget(
+    layout: CacheLayout, cache_bytes: int | None, device: torch.device
+) -> CacheBudget:
     if cache_bytes is None:
-        cache_bytes = int(CACHE_SHARE * free_bytes(model.device.type))
-    if cache_bytes < 2 * token_bytes:
+        cache_bytes = int(CACHE_SHARE * free_bytes(device.type))
+    if cache_bytes < layout.num_bytes(2):
         raise JobError(
             f"The KV cache has only {format_size(cache_bytes, 'MB')}, which is too little for this "
             "model. Free some memory, or use a smaller model."
         )
-    return cache_bytes // token_bytes
+    return CacheBudget(layout, cache_bytes)

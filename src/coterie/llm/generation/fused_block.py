@@ -7,6 +7,7 @@ products. This block joins the projections that share an input, and works in pla
 from __future__ import annotations
 
 import weakref
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -16,12 +17,13 @@ from torch.nn import functional
 from coterie.llm.generation.linear import FastLinear, linear_weights
 from coterie.llm.generation.packed_runner import PackedBatch
 
+# `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
 
 
-def fuse_blocks(model: nn.Module) -> None:
+def fuse_blocks(blocks: Iterable[nn.Module]) -> None:
     """Make every block that has the standard structure use `FusedBlock` for packed batches."""
-    for block in [part for part in model.modules() if can_fuse(part)]:
+    for block in filter(can_fuse, blocks):
         block.forward = FusedBlock(block)
 
 
@@ -33,8 +35,6 @@ class FusedBlock:
         self._block = weakref.ref(block)  # A cycle would keep a replaced model in memory.
         self._original = type(block).forward
         self._layer, self._scale = attention.layer_idx, attention.scaling
-        of_model = config.sliding_window if config.model_type == "mistral" else None
-        self._window = getattr(attention, "sliding_window", of_model)
         self._head_size = attention.head_dim
         num_queries, num_keys = config.num_attention_heads, config.num_key_value_heads
         self._head_counts = [num_queries, 2 * num_keys]
@@ -81,7 +81,7 @@ class FusedBlock:
         swapped = halves.flip(2)
         halves.mul_(cos).addcmul_(swapped, signed_sin)
         query, new = heads.transpose(1, 2).split_with_sizes(self._head_counts, 1)
-        output = batch.attend(self._layer, query, new, self._scale, self._window)
+        output = batch.attend(self._layer, query, new, self._scale)
         return output.reshape(num_tokens, -1)
 
 

@@ -8,7 +8,7 @@ float16 weights and computes in float32, which halves the traffic and keeps floa
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -94,21 +94,66 @@ def linear_weights(layer: Any) -> LinearWeights | None:
     return LinearWeights.plain(weight_OI, None if layer.bias is None else layer.bias.detach())
 
 
-def replace_linear_layers(module: nn.Module) -> None:
-    """Replace every linear layer below `module` by a `FastLinear`."""
-    for name in [name for name, _ in module.named_children()]:
-        child = getattr(module, name)
-        if (weights := linear_weights(child)) is not None:
-            setattr(module, name, FastLinear([weights]))
+def replaceable_layers(module: nn.Module, run: Callable[[], object]) -> list[str]:
+    """Return the names of the linear layers that `run` calls, and uses in no other way.
+
+    A `FastLinear` has no `weight`, which some models read. Text never calls an encoder's layers.
+    """
+    return only_called(module, [*_linear_names(module)], run)
+
+
+def only_called(module: nn.Module, names: Iterable[str], run: Callable[[], object]) -> list[str]:
+    """Return those of some submodules that `run` calls without reading any of their attributes."""
+    watched = {name: _Watched(module.get_submodule(name)) for name in names}
+    try:
+        for name, each in watched.items():
+            module.set_submodule(name, each)
+        run()
+    finally:
+        for name, each in watched.items():
+            module.set_submodule(name, each.layer)
+    return [name for name, each in watched.items() if each.uses == {"call"}]
+
+
+def replace_linear_layers(module: nn.Module, names: Iterable[str]) -> None:
+    """Replace the named layers by a `FastLinear` each, unless they have been replaced already."""
+    for name in names:
+        if (weights := linear_weights(module.get_submodule(name))) is not None:
+            module.set_submodule(name, FastLinear([weights]))
+
+
+def can_pack() -> bool:
+    """Check whether 16-bit weights can be packed on this CPU."""
+    return float16_product(torch.ones(1, 1)) is not None
+
+
+class _Watched(nn.Module):
+    """Stands in for a layer, and records how it is used."""
+
+    def __init__(self, layer: nn.Module) -> None:
+        super().__init__()
+        self.uses: set[str] = set()
+        self.layer = layer
+
+    def __getattr__(self, name: str) -> Any:
+        layer = super().__getattr__("layer")
+        if name == "layer":
+            return layer
+        value = getattr(layer, name)
+        self.uses.add(name)
+        return value
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        self.uses.add("call" if len(args) == 1 and not kwargs else "call with options")
+        return self.layer(*args, **kwargs)
+
+
+def _linear_names(module: nn.Module, prefix: str = "") -> Iterator[str]:
+    for name, child in module.named_children():
+        if linear_weights(child) is not None:
+            yield prefix + name
         elif not _is_peft(child):  # Other PEFT layers read the weights of the layer they wrap.
-            replace_linear_layers(child)
-
-
-def packable_weights(module: nn.Module) -> list[str]:
-    """Return the names of the weights that can be packed on this CPU if they have 16 bits."""
-    if float16_product(torch.ones(1, 1)) is None:
-        return []
-    return [f"{name}.weight" for name, part in module.named_modules() if type(part) is nn.Linear]
+            yield from _linear_names(child, f"{prefix}{name}.")
 
 
 def slice_rows(num_inputs: int) -> int:

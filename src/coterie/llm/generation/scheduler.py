@@ -5,6 +5,9 @@ prompts, so that a long prompt delays the other responses only briefly. Every se
 cache, which grows in blocks. The cache of a finished sequence stays until its memory is needed, and
 a new sequence starts from a copy of the longest prefix that any cache holds.
 
+Recurrent and sliding-window layers overwrite their state, so their caches can return only to the
+prefixes at which a snapshot was taken.
+
 The scheduler never sees a tensor. A `Batch` is plain data that tells a runner all it has to do.
 """
 
@@ -15,9 +18,15 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
+
 # If prefixes were reused token by token, a client could find out the prompts of others from the
 # response time, by guessing one token after the other.
 PREFIX_BLOCK_TOKENS = 16
+# In the next turn, a chat template may rewrite the response and this many tokens before it.
+REWRITTEN_TOKENS = 32
+# A response keeps two snapshots, because the template may also trim the text before the newer one.
+SNAPSHOT_INTERVAL_TOKENS, RESPONSE_SNAPSHOTS = 64, 2
 
 
 @dataclass(eq=False)
@@ -29,6 +38,13 @@ class Sequence:
     num_computed: int = 0  # the leading tokens whose keys and values are in the cache
     num_reused: int = 0  # those of them that were copied from another cache
     capacity: int = 0  # the tokens that the cache has room for
+    is_private: bool = False  # If so, its prompt is read in one call, and no prefix is shared.
+    num_prompt: int = field(init=False)
+    snapshots: tuple[int, ...] = ()  # the lengths of the prefixes that the cache can return to
+    stops: tuple[int, ...] = ()  # the positions in the prompt at which to take a snapshot
+
+    def __post_init__(self) -> None:
+        self.num_prompt = len(self.tokens)
 
     @property
     def num_pending(self) -> int:
@@ -51,6 +67,16 @@ class Release(NamedTuple):
     id: int
 
 
+class Snapshots(NamedTuple):
+    """Keep only these snapshots of a cache. A new one is taken of the cache as it is now."""
+
+    id: int
+    positions: tuple[int, ...]
+
+
+Change = Allocate | Release | Snapshots
+
+
 class Chunk(NamedTuple):
     """Consecutive tokens of one sequence, the first of which is at the position `start`."""
 
@@ -63,7 +89,7 @@ class Chunk(NamedTuple):
 class Batch(NamedTuple):
     """Changes to the caches, to be made in order, and then the chunks of one forward pass."""
 
-    changes: tuple[Allocate | Release, ...]
+    changes: tuple[Change, ...]
     chunks: tuple[Chunk, ...]
 
 
@@ -71,18 +97,27 @@ class Batch(NamedTuple):
 class Scheduler:
     """Schedules sequences in order of arrival. No sequence may be longer than `cache_tokens`."""
 
-    cache_tokens: int  # the capacity of all caches together, apart from one that is being copied
+    cache_tokens: int
     max_running: int = 32
     max_batch_tokens: int = 256
     block_tokens: int = 128
-    splits_prompts: bool = True  # false for models that must read a prompt in one call
+    # One for each runner that computes the batches. A cache that is being copied is not counted.
+    # By default, all caches together have room for `cache_tokens`.
+    budgets: tuple[CacheBudget, ...] = ()
 
     waiting: deque[Sequence] = field(default_factory=deque, init=False)
     running: list[Sequence] = field(default_factory=list, init=False)  # the oldest first
     finished: list[Sequence] = field(
         default_factory=list, init=False
     )  # the least recently used first
-    _changes: list[Allocate | Release] = field(default_factory=list, init=False)
+    _changes: list[Change] = field(default_factory=list, init=False)
+
+    def __post_init__(self) -> None:
+        self.budgets = self.budgets or (CacheBudget(CacheLayout(), self.cache_tokens),)
+        layouts = [budget.layout for budget in self.budgets]
+        self._splits_prompts = all(each.splits_prompts for each in layouts)
+        limits = [each.rewind_tokens for each in layouts if each.rewind_tokens is not None]
+        self._rewind_tokens = min(limits, default=None)
 
     def add(self, sequence: Sequence) -> None:
         """Put a sequence at the end of the queue."""
@@ -107,7 +142,9 @@ class Scheduler:
         """Count a batch as computed. The caller appends the tokens that it samples."""
         ends = {chunk.id: chunk.start + len(chunk.tokens) for chunk in batch.chunks}
         for sequence in self.running:
-            sequence.num_computed = ends.get(sequence.id, sequence.num_computed)
+            if sequence.id in ends:
+                sequence.num_computed = ends[sequence.id]
+                self._take_snapshot_if_due(sequence)
 
     def remove(self, sequence: Sequence, keeps_cache: bool = True) -> None:
         """Remove a finished or cancelled sequence, and keep its cache for later prompts."""
@@ -115,7 +152,7 @@ class Scheduler:
             self.waiting.remove(sequence)
             return
         self.running.remove(sequence)
-        if keeps_cache and self.splits_prompts and sequence.num_computed >= PREFIX_BLOCK_TOKENS:
+        if keeps_cache and self._shares(sequence) and sequence.num_computed >= PREFIX_BLOCK_TOKENS:
             self.finished.append(sequence)
         else:
             self._release(sequence)
@@ -126,11 +163,13 @@ class Scheduler:
         """Make room for each sequence's newest token, preempting the youngest if necessary."""
         for sequence in list(self.running):
             capacity = self._capacity_for(sequence)
-            while 0 < sequence.capacity < capacity:
-                if self._make_room(capacity - sequence.capacity):
-                    self._allocate(sequence, sequence, sequence.num_computed)
-                else:
-                    self._preempt(self.running.pop())
+            if not 0 < sequence.capacity < capacity:
+                continue
+            sequence.capacity = capacity
+            while not self._make_room():
+                self._preempt(self.running.pop())
+            if sequence.capacity:
+                self._allocate(sequence, sequence, sequence.num_computed)
 
     def _preempt(self, sequence: Sequence) -> None:
         """Free a sequence's cache. It is computed again when there is room."""
@@ -142,40 +181,75 @@ class Scheduler:
         while self.waiting and len(self.running) < self.max_running:
             if sum(each.num_pending for each in self.running) >= self.max_batch_tokens:
                 return
-            sequence = self.waiting[0]
-            capacity = self._capacity_for(sequence)
-            if capacity + sum(each.capacity for each in self.running) > self.cache_tokens:
+            capacities = [self._capacity_for(self.waiting[0]), *(e.capacity for e in self.running)]
+            if any(sum(map(layout.num_bytes, capacities)) > room for layout, room in self.budgets):
                 return
             self._start(self.waiting.popleft())
 
     def _start(self, sequence: Sequence) -> None:
         """Give a sequence its cache, with the longest prefix that has been computed already."""
-        source, num_shared = self.longest_prefix(sequence)
+        source, sequence.num_reused = self.longest_prefix(sequence)
+        sequence.capacity, sequence.snapshots = self._capacity_for(sequence), ()
+        sequence.stops = self._plan_stops(sequence)
         is_finished = source in self.finished
         if is_finished:
             self.finished.remove(source)  # It must not be evicted before it has been copied.
-        self._make_room(self._capacity_for(sequence))
-        self._allocate(sequence, source, num_shared)
-        sequence.num_reused = num_shared
         self.running.append(sequence)
+        self._make_room(spared=source)
+        self._allocate(sequence, source, sequence.num_reused)
         if is_finished:
             # The next turn of a chat contains the previous one, whose cache is then useless.
-            is_contained = source.num_computed - num_shared < PREFIX_BLOCK_TOKENS
-            if not is_contained and self._make_room(source.capacity):
-                self.finished.append(source)
-            else:
+            if source.num_computed - _shared_length(sequence, source) < PREFIX_BLOCK_TOKENS:
                 self._release(source)
+            else:
+                self.finished.append(source)
+        self._make_room()
+        self._take_snapshot_if_due(sequence)
 
     def longest_prefix(self, sequence: Sequence) -> tuple[Sequence, int]:
         """Return the sequence whose cache has the longest prefix of this one, and its length."""
         best, num_best = sequence, 0
-        for other in (*self.running, *self.finished) if self.splits_prompts else ():
-            # The last token is always computed, because its logits are needed.
-            limit = min(other.num_computed, len(sequence.tokens) - 1)
-            num_shared = _shared_length(sequence.tokens, other.tokens, limit)
+        for other in self._sources(sequence):
+            num_shared = _shared_length(sequence, other)
+            if self._rewind_tokens is not None and other.num_computed > self._rewind_tokens:
+                num_shared = max((n for n in other.snapshots if n <= num_shared), default=0)
             if num_shared > num_best:
                 best, num_best = other, num_shared
         return best, num_best
+
+    def _shares(self, sequence: Sequence) -> bool:
+        return self._splits_prompts and not sequence.is_private
+
+    def _sources(self, sequence: Sequence) -> list[Sequence]:
+        others = (*self.running, *self.finished) if self._shares(sequence) else ()
+        return [other for other in others if self._shares(other)]
+
+    def _plan_stops(self, sequence: Sequence) -> tuple[int, ...]:
+        """Choose snapshots shortly before the prompt's end, and where it leaves another prompt."""
+        if self._rewind_tokens is None or not self._shares(sequence):
+            return ()
+        num_blocks = (sequence.num_prompt - REWRITTEN_TOKENS) // PREFIX_BLOCK_TOKENS
+        stops = {max(num_blocks * PREFIX_BLOCK_TOKENS, sequence.num_reused)}
+        fork = max((_shared_length(sequence, each) for each in self._sources(sequence)), default=0)
+        if fork - sequence.num_reused >= SNAPSHOT_INTERVAL_TOKENS:  # such as a system prompt
+            stops.add(min(fork, *stops))
+        return tuple(sorted(stops - {0}))
+
+    def _take_snapshot_if_due(self, sequence: Sequence) -> None:
+        """Take a snapshot, unless only running sequences could make room for it."""
+        if self._rewind_tokens is None or not self._shares(sequence):
+            return
+        position, before = sequence.num_computed, sequence.snapshots
+        is_regular = position > sequence.num_prompt and position % SNAPSHOT_INTERVAL_TOKENS == 0
+        if not (is_regular or position in sequence.stops):
+            return
+        planned = [each for each in (*before, position) if each in sequence.stops]
+        regular = [each for each in (*before, position) if each not in sequence.stops]
+        sequence.snapshots = (*planned, *regular[-RESPONSE_SNAPSHOTS:])
+        if self._fit(self.running) and self._make_room():
+            self._changes.append(Snapshots(sequence.id, sequence.snapshots))
+        else:
+            sequence.snapshots = before
 
     def _choose_chunks(self) -> tuple[Chunk, ...]:
         """Take one token from each sequence that is decoding, and fill the batch with prompts."""
@@ -186,7 +260,8 @@ class Scheduler:
             if budget <= 0:
                 break
             start, num_pending = sequence.num_computed, sequence.num_pending
-            size = min(num_pending, budget) if self.splits_prompts else num_pending
+            to_stops = (stop - start for stop in sequence.stops if stop > start)
+            size = min(num_pending, budget, *to_stops) if self._shares(sequence) else num_pending
             tokens = tuple(sequence.tokens[start : start + size])
             chunks.append(Chunk(sequence.id, start, tokens, needs_logits=size == num_pending))
             budget -= size
@@ -196,32 +271,44 @@ class Scheduler:
         num_blocks = math.ceil(len(sequence.tokens) / self.block_tokens)
         return min(num_blocks * self.block_tokens, self.cache_tokens)
 
-    def _make_room(self, num_tokens: int) -> bool:
-        """Evict finished caches until `num_tokens` more fit, and return whether they do."""
-        free = self.cache_tokens - sum(each.capacity for each in (*self.running, *self.finished))
-        while free < num_tokens and self.finished:
-            free += self.finished[0].capacity
-            self._release(self.finished.pop(0))
-        return free >= num_tokens
+    def _fit(self, sequences: list[Sequence]) -> bool:
+        return all(
+            sum(layout.num_bytes(each.capacity, each.snapshots) for each in sequences) <= room
+            for layout, room in self.budgets
+        )
+
+    def _make_room(self, spared: Sequence | None = None) -> bool:
+        """Evict finished caches and then snapshots until all fit, and return whether they do."""
+        holders = [each for each in self.running if each.snapshots and each is not spared]
+        while not self._fit([*self.running, *self.finished]):
+            if self.finished:
+                self._release(self.finished.pop(0))
+            elif holders:
+                holders[-1].snapshots = ()
+                self._changes.append(Snapshots(holders.pop().id, ()))
+            else:
+                return False
+        return True
 
     def _allocate(self, sequence: Sequence, source: Sequence, num_copied: int) -> None:
-        sequence.capacity, sequence.num_computed = self._capacity_for(sequence), num_copied
+        sequence.num_computed = num_copied
         self._changes.append(Allocate(sequence.id, sequence.capacity, source.id, num_copied))
 
     def _release(self, sequence: Sequence) -> None:
-        sequence.capacity = sequence.num_computed = 0
+        sequence.capacity, sequence.num_computed, sequence.snapshots = 0, 0, ()
         self._changes.append(Release(sequence.id))
 
 
-def _shared_length(first: list[int], second: list[int], limit: int) -> int:
-    """Return the length of the common prefix, in whole blocks and up to `limit`.
+def _shared_length(new: Sequence, cached: Sequence) -> int:
+    """Return how many leading tokens of a sequence another has computed, in whole blocks.
 
-    >>> _shared_length([1] * 40, [1] * 35 + [2] * 5, limit=39)
+    >>> _shared_length(Sequence(0, [1] * 40), Sequence(1, [1] * 35 + [2] * 5, num_computed=40))
     32
     """
-    length = 0
+    # The last token is always computed, because its logits are needed.
+    length, limit = 0, min(cached.num_computed, len(new.tokens) - 1)
     while (end := length + PREFIX_BLOCK_TOKENS) <= limit:
-        if first[length:end] != second[length:end]:
+        if new.tokens[length:end] != cached.tokens[length:end]:
             break
         length = end
     return length

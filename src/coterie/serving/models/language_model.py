@@ -16,10 +16,10 @@ from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.llm.chat_template import PLAIN_TEMPLATE, render_prompt
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
-from coterie.llm.generation.choose_runner import UnsupportedModel
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.generation.text import token_bytes
+from coterie.llm.generation.whole_model import UnsupportedModel
 from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator

@@ -41,7 +41,7 @@ class _Replica:
             pipeline.cache_tokens,
             max_running,
             pipeline.batch_tokens,
-            splits_prompts=pipeline.splits_prompts,
+            budgets=pipeline.budgets,
         )
         self.num_sent = self.num_in_flight = 0
 

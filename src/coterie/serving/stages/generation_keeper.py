@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from coterie.errors import JobError
+from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.model_split import Generation, PlannedStage, Shard, SplitPlan, StageMachine
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.serving.stages.generation_engine import StagedEngine
@@ -60,7 +61,8 @@ class GenerationKeeper(Keeper):
         self._max_context_tokens = engine.limits.context_tokens
         self._cores = LocalCores(torch.get_num_threads())
         self._held: dict[RemoteAgent, tuple[GenerationWeights, Shard] | None] = {}  # None: loading
-        self._splits_prompts: dict[str, bool] = {}
+        self._layouts: dict[str, CacheLayout] = {}
+        self._slow_paths: set[str] = set()  # those that have been reported
 
     @property
     def version(self) -> str:
@@ -169,14 +171,18 @@ class GenerationKeeper(Keeper):
         return replace(plan, reasons=(*plan.reasons, reason))
 
     def _pipeline(self, agents: tuple[RemoteAgent, ...], plan: SplitPlan) -> GenerationPipeline:
-        splits = all(self._splits_prompts[agent.name] for agent in agents)
-        return GenerationPipeline(agents, self._cores, plan.cache_tokens, BATCH_TOKENS, splits)
+        layouts = (self._layouts[agent.name] for agent in agents)
+        budgets = tuple(each.budget(plan.cache_tokens, plan.cache_sequences) for each in layouts)
+        return GenerationPipeline(agents, self._cores, plan.cache_tokens, BATCH_TOKENS, budgets)
 
     async def _load(
         self, agent: RemoteAgent, stage: PlannedStage, weights: GenerationWeights
     ) -> None:
         self._held[agent] = None
-        self._splits_prompts[agent.name] = await weights.load(agent, stage)
+        self._layouts[agent.name], slow_path = await weights.load(agent, stage)
+        if slow_path and slow_path not in self._slow_paths:
+            self._slow_paths.add(slow_path)
+            _LOGGER.warning("%s", slow_path)
         self._held[agent] = weights, stage.shard
 
     async def _unload(self, agent: RemoteAgent) -> None:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from coterie.llm.generation.cache_layout import CacheBudget
 from coterie.llm.generation.request import GenerationError
 from coterie.llm.generation.sampling import Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Release
@@ -55,7 +56,7 @@ class GenerationPipeline:
     cores: LocalCores
     cache_tokens: int
     batch_tokens: int
-    splits_prompts: bool
+    budgets: tuple[CacheBudget, ...]  # one for each agent
     share: float = 1.0  # of the requests, among all pipelines
     is_closed: bool = False  # set before any of its agents loads another shard
 

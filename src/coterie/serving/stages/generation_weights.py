@@ -15,6 +15,7 @@ from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.description import AUTO_CLASSES, model_class
+from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.size import model_size
 from coterie.llm.skeleton import empty_model
 from coterie.llm.stored_layout import check_stored
@@ -123,8 +124,8 @@ class GenerationWeights:
         largest = max(self.stored.index.values(), key=lambda each: each.num_bytes)
         return replace(size, stored_bits=8 * largest.dtype.itemsize)
 
-    async def load(self, agent: RemoteAgent, stage: PlannedStage) -> bool:
-        """Make an agent hold a shard, and return whether it can read prompts in chunks."""
+    async def load(self, agent: RemoteAgent, stage: PlannedStage) -> tuple[CacheLayout, str]:
+        """Make an agent hold a shard, and return its cache layout and any reason why it is slow."""
         names = stored_names(self.model, stage.shard, list(self.stored.index))
         await provide_weights(agent, self.model, names)
         values = {"source": self.model.to_json(), "shard": asdict(stage.shard), "bits": stage.bits}
@@ -137,4 +138,5 @@ class GenerationWeights:
             files = {"adapter.safetensors": Header(tensors, {}).ranges()}
             name = f"an adapter for {self.model.name}"
             await send_files(agent, "generate.fetch_adapter", name, files)
-        return bool((await agent.call("generate.start")).values["splits_prompts"])
+        started = (await agent.call("generate.start")).values
+        return CacheLayout.from_json(started["layout"]), started["slow_path"]

@@ -22,12 +22,13 @@ from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError
+from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.machine.torch_device import device_free_bytes, empty_cache, has_bfloat16, used_bytes
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
-from coterie.stages.generation.shard_runner import ShardRunner, choose_shard_runner
+from coterie.stages.generation.shard_runner import choose_shard_runner
 from coterie.stages.generation.wire import Json, read_batch, sample_as_written
 from coterie.stages.transfer import receive_temporarily
 from coterie.stages.wire import Message
@@ -42,7 +43,7 @@ class GenerationStage:
     """Is prepared with `load`, `fetch_adapter` and `start`, and then computes batches in order."""
 
     shard: CausalShard
-    runner: ShardRunner
+    runner: Runner
 
     def __init__(self, context: StageContext) -> None:
         self._context = context
@@ -108,12 +109,13 @@ class GenerationStage:
 
     @command
     def start(self, request: Message) -> Message:
-        """Optimize the shard, and report whether it can read prompts in chunks."""
+        """Optimize the shard, and describe its caches and any reason why it is slow."""
         self._set_adapter()
         self._delete_adapter_file()
-        self.runner = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
+        choice = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
+        self.runner, self._is_packed = choice.runner, choice.path == "packed"
         release_freed_memory()
-        return Message({"splits_prompts": self.runner.splits_prompts})
+        return Message({"layout": self.runner.layout.to_json(), "slow_path": choice.slow_path})
 
     @command
     @torch.inference_mode()
@@ -178,7 +180,7 @@ class GenerationStage:
     def _embed(self, chunks: Sequence[Any]) -> Tensor:
         tokens = [torch.tensor(each) for _, each in chunks]
         positions = [torch.arange(start, start + len(each)) for start, each in chunks]
-        if self.runner.splits_prompts:
+        if self._is_packed:
             return self.shard.embed(torch.cat(tokens), torch.cat(positions))
         return torch.cat(list(map(self.shard.embed, tokens, positions)), 1)
 

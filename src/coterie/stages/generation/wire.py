@@ -7,7 +7,7 @@ from typing import Any
 
 from coterie.llm.generation.request import GenerationError, Request, Sampling
 from coterie.llm.generation.sampling import Logits, Sampled, has_penalties, sample_output
-from coterie.llm.generation.scheduler import Allocate, Batch, Chunk, Release
+from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Release, Snapshots
 
 Json = dict[str, Any]
 
@@ -24,9 +24,15 @@ def read_batch(values: Mapping[str, Any]) -> Batch:
     >>> read_batch(write_batch(Batch((Release(3),), (Chunk(4, 9, (7,), True),))))
     Batch(changes=(Release(id=3),), chunks=(Chunk(id=4, start=9, tokens=(0,), needs_logits=True),))
     """
-    changes = (Release(*each) if len(each) == 1 else Allocate(*each) for each in values["changes"])
+    changes = map(_read_change, values["changes"])
     chunks = (Chunk(key, start, (0,) * size, last) for key, start, size, last in values["chunks"])
     return Batch(tuple(changes), tuple(chunks))
+
+
+def _read_change(fields: list[Any]) -> Change:
+    if len(fields) == len(Snapshots._fields):
+        return Snapshots(fields[0], tuple(fields[1]))
+    return Release(*fields) if len(fields) == 1 else Allocate(*fields)
 
 
 def write_sampling(request: Request, tokens: list[int]) -> Json:
