@@ -37,6 +37,9 @@ class PartSize:
     window_values: int = 0  # in the KV cache, for each of the last `window_tokens` tokens
     window_tokens: int = 0
     state_values: int = 0  # of recurrent layers, per sequence
+    saved_row_values: int = 0  # kept for the backward pass, per micro-batch
+    packed_params: int = 0  # those of `params` that the files hold quantized, and that stay so
+    packed_bytes: int = 0
 
     def cached_values(self, context_tokens: int) -> tuple[int, int]:
         """Return the values that are cached per token and per sequence.
@@ -60,7 +63,7 @@ class ModelSize:
     ends: PartSize
     hidden_size: int
     vocabulary_size: int
-    stored_bits: int  # per value in the model's files
+    stored_bits: int  # per value in the model's files, unless it is quantized
     encoder_params: int = 0  # for images and sounds, which only a whole model loads
     # Pairs of a valid cut and the values per token that cross it. A cut is the number of blocks
     # before it. Without any, the hidden state alone crosses after each block.
@@ -70,6 +73,20 @@ class ModelSize:
     def params(self) -> int:
         """The number of parameters outside of encoders, with tied ones counted once."""
         return sum(part.params for part in (*self.blocks, self.ends))
+
+    @property
+    def packed(self) -> tuple[int, int]:
+        """The number of parameters that the files hold quantized, and their size in bytes."""
+        parts = (*self.blocks, self.ends)
+        return sum(each.packed_params for each in parts), sum(each.packed_bytes for each in parts)
+
+    @property
+    def file_bytes(self) -> float:
+        """The size of all weights in the precision of the files."""
+        num_packed, packed_bytes = self.packed
+        return (
+            self.params + self.encoder_params - num_packed
+        ) * self.stored_bits / 8 + packed_bytes
 
     @property
     def cuts(self) -> dict[int, int]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -11,14 +12,15 @@ from torch import Tensor, nn
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
+from coterie.llm.activation_size import SavedValues, tables
 from coterie.llm.cache_size import CacheSize, cache_sizes
 from coterie.llm.description import blocks_of, encoder_tensors
 from coterie.llm.lora_targets import expert_weights
+from coterie.llm.quantized_model import stored_bits
 from coterie.llm.skeleton import empty_model, with_empty_adapter
 from coterie.model_split import ModelSize, PartSize
 from coterie.types import Layout
 
-COMPOSITE_ACTIVATIONS = ("NewGELUActivation", "FastGELUActivation")  # each step saves a tensor
 ACTIVE_EXPERTS = re.compile(r"experts_per_tok|top_?k_experts")
 
 
@@ -33,8 +35,13 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
     model, config = with_empty_adapter(base, lora), base.config.get_text_config().to_dict()
     vocabulary_size, width = base.get_input_embeddings().weight.shape
     width = getattr(base.config.get_text_config(), "hidden_size", width)
+    saved, packed = SavedValues(width), stored_bits(source, base)
     sizes = tuple(
-        _with_cache(_block_size(block, adapted, config, width), cache)
+        _with_packed(
+            _with_cache(_block_size(block, adapted, config, saved), cache),
+            block.parameters(),
+            packed,
+        )
         for block, adapted, cache in zip(blocks, blocks_of(model), caches, strict=True)
     )
     ends = {*base.parameters()}.difference(unused, *(block.parameters() for block in blocks))
@@ -46,6 +53,7 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
         adapter_params=adapter_params - sum(size.adapter_params for size in sizes),
         saved_values=3 * width,
     )
+    ends_size = _with_packed(ends_size, ends, packed)
     dtype = source.config.get("dtype") or source.config.get("torch_dtype")
     bits = 16 if "16" in str(dtype) else 32
     return ModelSize(sizes, ends_size, width, vocabulary_size, bits, _count(unused))
@@ -62,20 +70,21 @@ def trained_layout(source: ModelSource, lora: LoraSpec | None) -> Layout:
 
 
 def _block_size(
-    block: nn.Module, adapted: nn.Module, config: Mapping[str, Any], width: int
+    block: nn.Module, adapted: nn.Module, config: Mapping[str, Any], saved_values: SavedValues
 ) -> PartSize:
     parameters, num_active = [*block.parameters()], _num_active_experts(block, config)
     experts = [stack for module in block.modules() for stack in expert_weights(module)]
     idle = sum(max(0, len(p) - (num_active or len(p))) * p[0].numel() for p in experts)
-    saved = _saved_values(block, adapted, width)
+    saved, row_values = saved_values.of(block, adapted)
     sides = sum((num_active or len(p)) * sum(p.shape[1:]) for p in experts)
     saved += sides * 3 // 2 if adapted is block else sides  # Trained experts save their inputs.
     return PartSize(
         params=_count(parameters),
-        active_params=_count(parameters) - idle - _count(_tables(block)),
+        active_params=_count(parameters) - idle - _count(tables(block)),
         largest_params=max((parameter.numel() for parameter in parameters), default=0),
         adapter_params=_count([*adapted.parameters()]) - _count(parameters),
         saved_values=saved,
+        saved_row_values=row_values,
     )
 
 
@@ -89,33 +98,19 @@ def _with_cache(size: PartSize, cache: CacheSize) -> PartSize:
     )
 
 
+def _with_packed(
+    size: PartSize, parameters: Iterable[Tensor], bits: Mapping[Tensor, float]
+) -> PartSize:
+    packed = [each for each in parameters if each in bits]
+    num_bytes = math.ceil(sum(each.numel() * bits[each] for each in packed) / 8)
+    return replace(size, packed_params=_count(packed), packed_bytes=num_bytes)
+
+
 def _num_active_experts(block: nn.Module, config: Mapping[str, Any]) -> int | None:
     """Return how many experts a token passes through. If that is unknown, all of them count."""
     counts = [getattr(module, "top_k", None) for module in block.modules()]
     counts += [value for key, value in config.items() if ACTIVE_EXPERTS.search(key)]
     return next((count for count in counts if type(count) is int and count > 0), None)
-
-
-def _tables(block: nn.Module) -> set[Tensor]:
-    """Return the matrices of which a token reads only a few rows."""
-    return {module.weight for module in block.modules() if isinstance(module, nn.Embedding)}
-
-
-def _saved_values(block: nn.Module, adapted: nn.Module, width: int) -> int:
-    """Estimate the activations per token that autograd keeps outside of experts."""
-    shapes = [each.shape for each in {*block.parameters()} - _tables(block) if each.ndim == 2]
-    # One side of each matrix is the hidden state, and the values on its other side are saved.
-    sides = [rows if columns == width else columns for rows, columns in shapes]
-    kinds = [type(module).__name__ for module in block.modules()]
-    num_steps = 3 if any(kind in COMPOSITE_ACTIVATIONS for kind in kinds) else 1
-    per_norm = 3 if adapted is block else 2  # a trained norm also saves the normalized values
-    saved = sum(sides) + num_steps * max(sides, default=0)
-    saved += per_norm * width * sum("Norm" in kind for kind in kinds)
-    for name, layer in adapted.named_modules():
-        if isinstance(layer, nn.Linear) and ".lora_A." in name:
-            dropout = adapted.get_submodule(name.replace("lora_A", "lora_dropout"))
-            saved += 2 * layer.in_features if isinstance(dropout, nn.Dropout) else 0
-    return saved
 
 
 def _count(parameters: Collection[Tensor]) -> int:

@@ -78,7 +78,6 @@ def _quietly(build: Callable[[ModelSource], Any], tiny: ModelSource) -> Any:
 def _candidates(whole: Any) -> Iterator[dict[str, Any]]:
     """Yield smaller configurations, and then variants of them in which one size is larger."""
     config = whole.config.to_dict()
-    config.pop("quantization_config", None)
     # Some settings, such as the factors of rotary embeddings, only fit the original head size.
     narrow, wide = _shrinking(whole, HEAD_SIZE), _shrinking(whole, _head_size(whole))
     yield from (_resized(config, each) for each in (narrow, wide))

@@ -17,9 +17,9 @@ from coterie.llm.model import (
     adapter_weights,
     initialize_adapter,
 )
-from coterie.llm.seeds import seeded
 from coterie.llm.size import unused_tensors
 from coterie.llm.skeleton import (
+    compute_buffers,
     empty_model,
     placeholder,
     replace_tensors,
@@ -46,7 +46,7 @@ def load_shard(
     """Return a model that has only the weights of a shard, and the list of all its blocks."""
     device = torch.device(options.device)
     base = empty_model(source, torch.float32 if options.trains_all else options.dtype)
-    _compute_buffers(base, shard)
+    compute_buffers(base, _held_tensors(base, shard) & {*base.buffers()})
     check_stored(base, weights.index, _held_tensors(base, shard))
     loaded = _read(base, shard, weights, options)
     model = with_empty_adapter(base, options.lora)
@@ -65,15 +65,6 @@ def load_shard(
     if options.lora is not None:
         initialize_adapter(model, options.seed)
     return model.eval(), blocks
-
-
-def _compute_buffers(model: Any, shard: Shard) -> None:
-    """Compute the buffers that no file holds, such as the frequencies of rotary embeddings."""
-    buffers = _held_tensors(model, shard) & {*model.buffers()}
-    cpu = torch.device("cpu")
-    replace_tensors(model, lambda each: placeholder(each, cpu).clone() if each in buffers else each)
-    with seeded(0, "buffers"):
-        model.initialize_weights()
 
 
 def _read(

@@ -74,12 +74,17 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
     from coterie.capacity.model_plan import ModelPlan
     from coterie.config.language_model import LoraSpec
     from coterie.data.pretrained.weights import ModelSource
+    from coterie.llm.quantized import check_bits, check_trainable, quantization_of
     from coterie.llm.size import model_size
     from coterie.model_split import Generation
     from coterie.shards.split_size import split_size
 
     source, serves = ModelSource.named(str(options.model)), isinstance(work, Generation)
     lora = None if serves or options.full else LoraSpec()
+    if quantization := quantization_of(source.config):
+        check_bits(source.name, quantization, options.bits)
+        if options.full:
+            check_trainable(source.name, quantization, trains_all=True)
     try:
         size = split_size(source, lora, serves)
     except JobError as refusal:

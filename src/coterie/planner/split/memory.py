@@ -82,7 +82,8 @@ class StageMode:
 def weight_bytes(shards: Shards, bits: int) -> Matrix:
     """Return the size of the weights. Embeddings and the head are not quantised."""
     ends_factor = WEIGHT_BYTES[max(bits, 16)] / WEIGHT_BYTES[bits]
-    return WEIGHT_BYTES[bits] * shards.total("params", ends_factor)
+    others_SS = shards.total("params", ends_factor) - shards.total("packed_params", ends_factor)
+    return WEIGHT_BYTES[bits] * others_SS + shards.total("packed_bytes")
 
 
 def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
@@ -103,7 +104,7 @@ def _padding_bytes(shards: Shards, bits: int) -> Matrix | float:
     size = shards.size
     each_bytes = WEIGHT_BYTES[16] * (-size.hidden_size % PACKED_INPUTS) / size.hidden_size
     if bits == 16:
-        return each_bytes * shards.total("params")
+        return each_bytes * (shards.total("params") - shards.total("packed_params"))
     return each_bytes * size.ends.params if bits < 16 and shards.has_ends else 0.0
 
 
@@ -118,13 +119,15 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
 def _activation_values(shards: Shards, mode: StageMode) -> Matrix:
     size, block_values = shards.size, shards.largest("saved_values")
     if mode.recomputes:
+        rows_SS: Matrix | float = shards.largest("saved_row_values")
         hidden_values = size.cuts[len(size.blocks)]
         kept_SS = mode.num_in_flight * hidden_values * shards.num_blocks + block_values
     else:
+        rows_SS = mode.num_in_flight * shards.total("saved_row_values")
         kept_SS = mode.num_in_flight * shards.total("saved_values")
     kept_SS = kept_SS + (mode.num_in_flight + 1) * shards.extra_values  # with one gradient
     logits = shards.has_ends * 3 * min(mode.num_tokens, LOSS_TOKENS) * size.vocabulary_size
-    return mode.num_tokens * (kept_SS + block_values / 2) + logits
+    return mode.num_tokens * (kept_SS + block_values / 2) + rows_SS + logits
 
 
 def fits_whole(size: ModelSize, work: Work, memory_bytes: int) -> bool:
@@ -133,8 +136,7 @@ def fits_whole(size: ModelSize, work: Work, memory_bytes: int) -> bool:
     Loading maps the model's files beside its float32 weights. Training all weights also keeps a
     copy for synchronisation, and one of the whole state while it is saved.
     """
-    num_params = size.params + size.encoder_params
-    mode, extra_bytes = StageMode(32), num_params * size.stored_bits / 8
+    mode, extra_bytes = StageMode(32), size.file_bytes
     if isinstance(work, Training):
         mode = StageMode(32, True, work.longest_tokens)
         if work.trains_all:

@@ -28,7 +28,12 @@ from coterie.planner.split.memory import (
     Shards,
     Work,
 )
-from coterie.planner.split.reasons import describe_groups, describe_shortage, explain_split
+from coterie.planner.split.reasons import (
+    describe_groups,
+    describe_packed,
+    describe_shortage,
+    explain_split,
+)
 from coterie.planner.split.stage_costs import StageCosts, best_shards
 
 Layout = tuple[tuple[StageMachine, ...], ...]  # the machines of each pipeline
@@ -87,7 +92,7 @@ def plan_split(
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
     reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
     limits = describe_groups(size) if len(machines) > 1 else ()
-    return replace(best, reasons=(*reasons, *limits))
+    return replace(best, reasons=(*reasons, *describe_packed(size), *limits))
 
 
 def _check_num_stages(size: ModelSize, num_stages: int | None) -> None:
@@ -146,7 +151,7 @@ def _fitting_bits(
     size: ModelSize, work: Work, machines: Sequence[StageMachine], num_stages: int | None
 ) -> int:
     """Return the highest precision of quantised weights that fits, or 0 if none does."""
-    for bits in (8, 4):
+    for bits in () if any(size.packed) else (8, 4):
         search = _Search(size, replace(work, bits=bits))
         if any(search.plans(machines, num_stages, None, max_replicas=1)):
             return bits

@@ -58,6 +58,17 @@ def describe_groups(size: ModelSize) -> tuple[str, ...]:
     return (f"No cut may divide a group of blocks that share keys or other state ({listed}).",)
 
 
+def describe_packed(size: ModelSize) -> tuple[str, ...]:
+    """Say which weights keep the format of the files, whatever the precision of a stage is."""
+    num_packed, packed_bytes = size.packed
+    if not num_packed:
+        return ()
+    return (
+        f"The files hold {num_packed / size.params:.0%} of the weights in "
+        f"{8 * packed_bytes / num_packed:.2g} bits, and they keep that size in memory.",
+    )
+
+
 def _alternatives(best: SplitPlan, plans: Sequence[SplitPlan]) -> Iterator[str]:
     def kind(plan: SplitPlan) -> tuple[bool, bool]:
         return len(plan.pipelines) > 1, len(plan.pipelines[0]) > 1

@@ -72,13 +72,17 @@ def _modes(size: ModelSize, work: Work, num_tokens: int, num_in_flight: int) -> 
 def _seconds(
     machine: StageMachine, shards: Shards, work: Work, mode: StageMode, num_tokens: int
 ) -> Matrix:
+    packed_SS = shards.total("packed_params") / np.maximum(1.0, shards.total("params"))  # fraction
     if isinstance(work, Generation):
         traffic_bytes = WEIGHT_BYTES[mode.bits] + (mode.bits < 16) * CONVERSION_BYTES
-        read_s = traffic_bytes / machine.read_bytes_per_s
-        return shards.total("active_params") * max(read_s, 2 / machine.flops_per_s) / EFFICIENCY
+        each_SS = (1 - packed_SS) * traffic_bytes + packed_SS * (WEIGHT_BYTES[8] + CONVERSION_BYTES)
+        each_s = np.maximum(each_SS / machine.read_bytes_per_s, 2 / machine.flops_per_s)
+        return np.asarray(shards.total("active_params") * each_s / EFFICIENCY)
     num_passes = 2 + work.trains_all + mode.recomputes
     flops_SS = 2 * num_tokens * shards.total("active_params", work.label_fraction)
-    traffic_SS = (VALUE_BYTES if mode.bits == 32 else CONVERSION_BYTES) * shards.total("params")
+    traffic_bytes = VALUE_BYTES if mode.bits == 32 else CONVERSION_BYTES
+    each_SS = (1 - packed_SS) * traffic_bytes + packed_SS * CONVERSION_BYTES
+    traffic_SS = each_SS * shards.total("params")
     compute_s = flops_SS / (EFFICIENCY * machine.flops_per_s)
     return num_passes * (compute_s + traffic_SS / machine.read_bytes_per_s)
 

@@ -19,6 +19,7 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
 from coterie.llm.generation.request import Limits
+from coterie.llm.quantized import check_bits, check_readable, quantization_of
 from coterie.llm.skeleton import empty_model
 from coterie.runs.signature import Signature
 from coterie.serving.loading.load import TrainedModel
@@ -35,7 +36,7 @@ from coterie.shards.check import check_architecture
 from coterie.stages.pool import AgentPool
 from coterie.transport.control.port_forwarder import cancel_all
 
-USE_KEYS = frozenset({"chat_template", "columns", "max_tokens", "tokenizer"})
+USE_KEYS = frozenset({"chat_template", "columns", "max_tokens", "template_options", "tokenizer"})
 
 OpenPool = Callable[[], AbstractAsyncContextManager[AgentPool]]
 
@@ -59,6 +60,7 @@ class GenerationService:
 
     def __init__(self, source: Source, step: str, use: Mapping[str, Any], max_running: int) -> None:
         base = base_source(source)
+        check_readable(base.name, quantization_of(base.config), "split")
         check_architecture(base, generates=True)
         self._newer = NewerModels(
             partial(source.newest_version, step),
@@ -73,6 +75,8 @@ class GenerationService:
         self, open_pool: OpenPool, settings: SplitSettings, follows_run: bool = False
     ) -> Iterator[GenerationKeeper]:
         """Start the agents, and yield once the model can generate or waits for other machines."""
+        base = self._weights.model
+        check_bits(base.name, quantization_of(base.config), settings.bits)
         started: Future[GenerationKeeper] = Future()
         loop = asyncio.new_event_loop()
         task = loop.create_task(self._keep(open_pool, settings, started))
@@ -131,7 +135,8 @@ def _describe(
     if others := changes.keys() - USE_KEYS:
         raise JobError(unsupported("serve-split/use", f"`{min(others)}`"))
     module: Any = trained.module
-    tokenizer, config = find_tokenizer(trained, use.tokenizer), module.config.get_text_config()
+    tokenizer = find_tokenizer(trained, use.tokenizer, use.template_options)
+    config = module.config.get_text_config()
     limits = Limits(model_context_tokens(config), config.vocab_size)
     engine = StagedEngine(
         tokenizer, end_tokens(module.generation_config, tokenizer), limits, max_running

@@ -8,6 +8,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_config
@@ -30,6 +32,8 @@ from coterie.stages.pool import RemoteAgent
 from coterie.stages.transfer import send_files
 from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message
+
+FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # not quantized
 
 
 def is_causal_source(source: Source) -> bool:
@@ -59,8 +63,7 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
     except JobError:
         return True
     if source.is_huggingface:  # It is loaded in the precision of its files.
-        num_params = size.params + size.encoder_params
-        return PROCESS_BYTES + num_params * size.stored_bits / 8 <= memory_bytes
+        return PROCESS_BYTES + size.file_bytes <= memory_bytes
     return fits_whole(size, Generation(context_tokens=0), memory_bytes)
 
 
@@ -121,7 +124,8 @@ class GenerationWeights:
     def size(self) -> ModelSize:
         """The model's size, with the precision of its files and not that of its configuration."""
         size = split_size(self.model, self.lora, generates=True)
-        largest = max(self.stored.index.values(), key=lambda each: each.num_bytes)
+        wide = (e for e in self.stored.index.values() if e.dtype in FLOAT_DTYPES)
+        largest = max(wide, key=lambda each: each.num_bytes)
         return replace(size, stored_bits=8 * largest.dtype.itemsize)
 
     async def load(self, agent: RemoteAgent, stage: PlannedStage) -> tuple[CacheLayout, str]:
