@@ -139,3 +139,42 @@ def test_a_serving_plan_counts_the_padding_of_packed_matrices():
 
     lost_bytes = (cache_tokens(1024) - cache_tokens(768)) * 24 * 4 * BLOCK.cache_values
     assert lost_bytes == pytest.approx(2 * MODEL.params / 3, rel=0.01)
+
+
+SHARING = replace(MODEL, cut_values=tuple((cut, 2048) for cut in (*range(6), 20, 24)))
+
+
+@pytest.mark.parametrize("work", [LORA, CHAT])
+def test_only_valid_cuts_are_used_and_the_limit_is_explained(work):
+    plan = plan_split(SHARING, work, machines(4, 4, 4), num_stages=3)
+    assert {stage.shard.stop for stage in plan.stages} <= SHARING.cuts.keys()
+    assert "share keys or other state (5 to 19, 20 to 23)" in plan.reasons[-1]
+    with pytest.raises(NotEnoughMemory, match=r"an agent with more memory.*5 to 19"):
+        plan_split(SHARING, work, machines(2, 2, 2, 2))
+    with pytest.raises(JobError, match="at most 8 stages"):
+        plan_split(SHARING, work, machines(*[4] * 9), num_stages=9)
+
+
+@pytest.mark.parametrize("work", [LORA, CHAT])
+def test_links_carry_all_that_crosses_a_cut(work):
+    wide = replace(MODEL, cut_values=tuple((cut, 4 * 2048) for cut in range(25)))
+    work = replace(work, step_tokens=12, longest_tokens=1) if work is LORA else work
+    narrow_plan, wide_plan = (plan_split(size, work, machines(9, 9), 2) for size in (MODEL, wide))
+    assert wide_plan.break_even_bytes_per_s == pytest.approx(4 * narrow_plan.break_even_bytes_per_s)
+
+
+def test_recurrent_states_are_reserved_per_sequence():
+    size = replace(MODEL, blocks=(replace(BLOCK, cache_values=0, state_values=1_000_000),) * 24)
+    tight, roomy = (plan_split(size, CHAT, machines(gb)) for gb in (4.5, 16))
+    assert 1 <= tight.cache_sequences < roomy.cache_sequences
+    assert tight.cache_tokens == roomy.cache_tokens
+    extra_bytes = roomy.stages[0].peak_bytes - tight.stages[0].peak_bytes
+    assert extra_bytes == (roomy.cache_sequences - tight.cache_sequences) * 24 * 4_000_000
+
+
+def test_quantized_files_keep_their_size():
+    block = replace(BLOCK, packed_params=64_000_000, packed_bytes=36_000_000)
+    plan = plan_split(replace(MODEL, blocks=(block,) * 24), LORA, machines(2))
+    assert "in 4.5 bits" in plan.reasons[-1]
+    with pytest.raises(NotEnoughMemory):
+        plan_split(MODEL, LORA, machines(2))
