@@ -101,10 +101,12 @@ class Checks:
         """Compare concurrent requests with chunked prompts, and then a conversation's turns."""
         engine = load_engine(self.folder, options=EngineOptions(max_batch_tokens=CHUNK_TOKENS))
         self._check_responses(engine, PROMPTS)
-        with _embedded_tokens(engine) as counts:
-            self._check_responses(engine, [PROMPTS[1], PROMPTS[1][::-1]])
-        is_batched = counts.count(2) >= NEW_TOKENS - 2
-        return {"is_batched": is_batched, "recomputed": self._second_turn()}
+        counts, head = [], engine.module.get_output_embeddings()
+        forward = head.forward
+        head.forward = lambda rows: counts.append(rows[..., 0].numel()) or forward(rows)
+        self._check_responses(engine, [PROMPTS[1], PROMPTS[1][::-1]])
+        is_batched = counts.count(2) >= NEW_TOKENS - 2 and len(counts) <= NEW_TOKENS + 2
+        return {"is_batched": is_batched, "recomputed": self._second_turn(), "path": engine.path}
 
     def split_serving(self):
         """Compare concurrent requests on several agents, also when their prompts come again."""
@@ -167,7 +169,7 @@ class Checks:
             if not error <= 1e-6 + TOLERANCE * max(changes.values()) ** 0.5 * change**0.5:
                 raise Differs(f"{name} differs by {error:.2g} after a change of {change:.2g}.")
         _compare("the loss", torch.tensor(run.summary["metrics"]["test_loss"]), loss)
-        idle = {".".join(n.split(".")[-5:-3]) for n, c in changes.items() if not c and "lora" in n}
+        idle = {".".join(n.split(".")[-5:-3]) for n, c in changes.items() if not c and "_B" in n}
         return {"idle": sorted(idle)} if idle else {}
 
     def _adapted(self, weights):
@@ -175,12 +177,11 @@ class Checks:
         if not self.has_lora:
             return _load(self.folder)
         layers = {name.removeprefix("base_model.model.").split(".lora_")[0] for name in weights}
-        pattern = "|".join(sorted(layers)).replace(".", r"\.")
-        config = peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=pattern)
+        config = peft.LoraConfig(r=RANK, lora_alpha=2 * RANK, target_modules=sorted(layers))
         with warnings.catch_warnings(action="ignore"):
             model = peft.get_peft_model(_load(self.folder), config)
-        if {name for name, p in model.named_parameters() if p.requires_grad} != weights.keys():
-            raise Differs("The adapter does not fit the class that the base model names.")
+        if names := {n for n, p in model.named_parameters() if p.requires_grad} ^ weights.keys():
+            raise Differs(f"The adapter and the class that the base names differ in {min(names)}.")
         return model
 
     def _train_plainly(self, weights):
@@ -309,7 +310,7 @@ def _respond(engine, prompts, num_tokens):
 
 @contextmanager
 def _embedded_tokens(engine):
-    """Collect the number of tokens in each forward pass, whatever the engine says of itself."""
+    """Count the tokens that the model embeds, whatever the engine says of itself."""
     counts, embedding = [], engine.module.get_input_embeddings()
     with embedding.register_forward_hook(lambda _, __, rows: counts.append(rows[..., 0].numel())):
         yield counts

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
-from coterie.llm.description import wrappers_of
+from coterie.llm.description import text_model, wrappers_of
 from coterie.machine.torch_device import is_out_of_memory
-from coterie.machine.torch_modules import base_model, device_of
+from coterie.machine.torch_modules import device_of
 
 # The names of attention implementations in transformers.
 PLAIN, PACKED, PROBED = "sdpa", "coterie_packed", "coterie_probed"
@@ -43,7 +43,8 @@ def enable_packing(model: Any) -> None:
     It does not for models with recurrent or convolutional layers, with their own attention, or with
     an indexer that chooses among the keys of the whole row.
     """
-    if _implementation(model) != PLAIN or not model.is_backend_compatible():
+    text: Any = text_model(model)
+    if _implementation(model) != PLAIN or not text.is_backend_compatible():
         return
     first, second = PROBE_LENGTHS
     tokens_T = _probe_tokens(model)
@@ -59,7 +60,7 @@ def enable_packing(model: Any) -> None:
     if is_exact:
         use_packed_attention(model)
     else:
-        model.set_attn_implementation(PLAIN)
+        _set_implementation(model, PLAIN)
 
 
 def use_packed_attention(model: Any) -> None:
@@ -69,7 +70,7 @@ def use_packed_attention(model: Any) -> None:
     transformers.AttentionInterface.register(PACKED, _attend_by_example)
     masks = transformers.AttentionMaskInterface
     masks.register(PACKED, masks()[PLAIN])
-    model.set_attn_implementation(PACKED)
+    _set_implementation(model, PACKED)
 
 
 def check_causal(model: nn.Module, name: str) -> None:
@@ -117,7 +118,7 @@ def _use_probed_attention(model: Any) -> None:
 
     transformers.AttentionInterface.register(PROBED, attend)
     masks.register(PROBED, make_mask)
-    model.set_attn_implementation(PROBED)
+    _set_implementation(model, PROBED)
 
 
 @contextmanager
@@ -159,7 +160,13 @@ def _attend_by_example(
 
 def _implementation(model: nn.Module) -> object:
     # transformers has no public getter. Without this attribute, examples are not packed.
-    return getattr(base_model(model).config, "_attn_implementation", None)
+    return getattr(text_model(model).config, "_attn_implementation", None)
+
+
+def _set_implementation(model: nn.Module, name: str) -> None:
+    """Change the attention of the text model only, because an encoder may support no other."""
+    text: Any = text_model(model)
+    text.set_attn_implementation({"": name})
 
 
 def _probe_tokens(model: Any) -> Tensor:

@@ -1,0 +1,41 @@
+"""Every causal language model in transformers gives the right result, or is refused clearly.
+
+`python -m tests.libraries.family_checks others` prints the counts for the manual.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.libraries.architectures import CannotBuild
+from tests.libraries.family_checks import COLUMNS, REFUSED, WORKS, Checks, other_names, save_model
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("deepseek_v32", WORKS),  # Its indexer would choose among the keys of a packed row.
+        ("doge", WORKS),  # Its mask depends on the tokens.
+        ("llama4_text", WORKS),  # Its attention has chunks.
+        ("deepseek_v4", WORKS),  # It has grouped linear layers.
+        ("recurrent_gemma", WORKS),  # Its layers keep their state as attributes.
+        ("phi4_multimodal", WORKS),  # Its text model contains the encoders.
+        ("molmo2", REFUSED),  # It needs token types in training.
+        ("diffusion_gemma", REFUSED),
+    ],
+)
+def test_unusual_architectures_are_trained_or_refused(kind, expected, tmp_path):
+    checks = Checks(save_model(f"type:{kind}", tmp_path / "base"), tmp_path)
+    outcome = checks.run("fine_tuning", shows_traceback=True)
+    assert outcome.kind == expected, outcome.reason
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", other_names())
+def test_no_architecture_crashes_or_differs(name, tmp_path):
+    try:
+        checks = Checks(save_model(name, tmp_path / "base"), tmp_path)
+    except CannotBuild as error:
+        pytest.skip(f"transformers cannot run a tiny one on text: {error}")
+    outcomes = {column: checks.run(column, shows_traceback=True) for column in COLUMNS}
+    assert {c: each for c, each in outcomes.items() if each.kind not in (WORKS, REFUSED)} == {}
