@@ -28,7 +28,11 @@ from coterie.llm.generation.recurrent import forgetful_modules, keeps_state_in_m
 from coterie.llm.generation.runner import ModelPart, Runner, example_pass
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Snapshots
 from coterie.llm.generation.sequence_caches import rewind_tokens
-from coterie.llm.generation.standard_attention import Attention, standard_attention
+from coterie.llm.generation.standard_attention import (
+    Attention,
+    sees_beyond_its_cache,
+    standard_attention,
+)
 from coterie.llm.generation.tokenwise import find_tokenwise
 
 PROMPT_TOKENS, NEW_TOKENS = 9, 3  # of the check
@@ -123,7 +127,8 @@ def lockstep_choices(part: ModelPart) -> Iterator[Choice]:
     # The check cannot tell how an unknown kind of layer behaves beyond its length.
     windows = [window_of(each) or 0 for each in cache_layers(cache) if not is_standard(each)]
     forgetful = _attempt(forgetful_modules, part)
-    if forgetful is not None and max(windows, default=0) <= MANY_TOKENS:
+    can_split = max(windows, default=0) <= MANY_TOKENS and not _attempt(sees_beyond_its_cache, part)
+    if forgetful is not None and can_split:
         slow = [TOKEN_BY_TOKEN.format(_kinds(forgetful))] if forgetful else []
         runner = LockstepRunner(part, layout, lockstep, forgetful)
         yield Choice(runner, "lockstep", " ".join([*slow, *notes]))

@@ -63,6 +63,32 @@ def standard_attention(part: ModelPart) -> dict[int, Attention] | None:
         config._attn_implementation = {"": previous}
 
 
+def sees_beyond_its_cache(part: ModelPart) -> bool:
+    """Check for a sliding-window cache without a mask to match, so that chunks would see less."""
+    import transformers
+
+    masks, rules = transformers.AttentionMaskInterface, []
+    name = part.model.config.get_text_config()._attn_implementation
+    if (original := masks().get(name)) is None:
+        return False
+
+    def record(**options: Any) -> Any:
+        rules.append(options["mask_function"])
+        return original(**options)
+
+    masks.register(name, record)
+    try:
+        windows = map(window_of, cache_layers(example_pass(part, 0, 2)))
+    finally:
+        masks.register(name, original)
+    zero = torch.zeros((), dtype=torch.long, device=part.device)
+    return bool(rules) and any(
+        all(rule(zero, zero, zero + window, zero) for rule in rules)
+        for window in {*windows}
+        if window is not None and window < part.context_tokens
+    )
+
+
 def set_attention(
     model: Any, name: str, attend: Callable[..., Any], make_mask: Callable[..., Any] | None = None
 ) -> None:

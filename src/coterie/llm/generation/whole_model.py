@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -48,7 +49,7 @@ class WholeModel:
         self.model: Any = base_model(module)
         self.device, self.context_tokens = device_of(module), context_tokens
         self._cache_name = cache_name(module) or "cache"
-        self._takes_positions = accepts(module, "position_ids")
+        self._takes_positions, self._takes_empty_cache = accepts(module, "position_ids"), False
         self._options = {"logits_to_keep": 1} if accepts(module, "logits_to_keep") else {}
 
     @property
@@ -60,6 +61,17 @@ class WholeModel:
         dtype: torch.dtype = self.model.dtype
         return dtype
 
+    def imitate(self, generate: Callable[[], object]) -> None:
+        """Watch whether `generate` hands the model its positions and its first cache."""
+        calls: list[dict[str, Any]] = []
+        with self.model.register_forward_pre_hook(
+            lambda _, args, kwargs: calls.append(kwargs), with_kwargs=True
+        ):
+            generate()
+        first = calls[0] if calls else {}
+        self._takes_positions = first.get("position_ids") is not None
+        self._takes_empty_cache = type(first.get(self._cache_name)).__name__ == "DynamicCache"
+
     def forward(
         self, chunk: Chunk, hidden_1TW: Tensor | None, cache: Any, **options: Any
     ) -> tuple[Tensor, Any]:
@@ -69,11 +81,12 @@ class WholeModel:
             inputs.pop("logits_to_keep", None)
         if cache is None:
             inputs["attention_mask"] = torch.ones_like(inputs["input_ids"])
-        else:
+            cache = self._empty_cache()
+        if cache is not None:
             inputs[self._cache_name] = cache
         output = self.model(**inputs, use_cache=True, return_dict=True)
-        last_11V = output.logits[:, -1:]
-        return last_11V if chunk.needs_logits else last_11V[:, :0], output.get(self._cache_name)
+        last_11V, cache = output.logits[:, -1:], output.get(self._cache_name, cache)
+        return last_11V if chunk.needs_logits else last_11V[:, :0], cache
 
     def forward_packed(
         self, chunks: Sequence[Chunk], hidden_1TW: Tensor | None, **options: Any
@@ -92,6 +105,12 @@ class WholeModel:
 
     def example_input(self, tokens: Sequence[int]) -> None:
         """Return no hidden state, since the model embeds the tokens itself."""
+
+    def _empty_cache(self) -> Any:
+        import transformers
+
+        config = self.model.config
+        return transformers.DynamicCache(config=config) if self._takes_empty_cache else None
 
     def _inputs(self, chunks: Sequence[Chunk]) -> dict[str, Any]:
         rows = {"input_ids": [token for chunk in chunks for token in chunk.tokens]}
@@ -140,12 +159,11 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     """
     part = WholeModel(module.eval(), limits.context_tokens)
     is_tokenwise = _has_tokenwise_adapters(module)
+    watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
+    layers = replaceable_layers(part.model, watch) if is_tokenwise else []
     with torch.inference_mode():
         attention = packable_attention(part) if is_tokenwise else None
     if part.device.type == "cpu" and not getattr(part.model, "is_quantized", False):
-        layers = []
-        if is_tokenwise:
-            layers = replaceable_layers(part.model, lambda: _example(module, 2, limits))
         _optimize_for_cpu(part.model, layers, fuses=attention is not None)
     with torch.inference_mode():
         example = _example(module, example_length(part), limits)
@@ -213,9 +231,9 @@ def _example(module: Any, num_prompt: int, limits: Limits) -> Example:
             output_logits=True,
             return_dict_in_generate=True,
         )
+        return Example(tuple(output.sequences[0, :-1].tolist()), torch.cat(output.logits))
     except Exception as error:
         raise UnsupportedModel(
-            f"{type(base_model(module)).__name__} cannot generate text ({quoted(error):.300}). Use "
-            "a causal language model."
+            f"{type(base_model(module)).__name__} cannot generate text token by token "
+            f"({quoted(error):.300}). Use a causal language model."
         ) from error
-    return Example(tuple(output.sequences[0, :-1].tolist()), torch.cat(output.logits))
