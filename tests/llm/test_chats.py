@@ -122,7 +122,7 @@ def test_records_without_a_response_are_skipped_with_a_warning(tmp_path):
         ('{"messages": ["q", "a"]}', "list of objects"),
         ('{"messages": [{"role": "agent", "content": "a"}]}', 'role "agent"'),
         ('{"messages": [{"role": "assistant", "text": "a"}]}', "has no `content`"),
-        ('{"messages": [{"role": "user", "content": [{"type": "image"}]}]}', "not of the type"),
+        ('{"messages": [{"role": "user", "content": [{"type": "image"}]}]}', "reads only text"),
         ('[{"role": "assistant", "content": "", "function_call": {"name": "f"}}]', "`tool_calls`"),
         ("7", "The record is 7"),
     ],

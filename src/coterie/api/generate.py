@@ -111,7 +111,10 @@ def _checked(prompt: object, system: str) -> Prompt:
 def _respond(model: LanguageModel, prompts: Sequence[Prompt], flags: ChatOptions) -> list[str]:
     requests, max_tokens = [], flags.max_tokens_for(model)
     for each in prompts:
-        request = model.text_request(each) if isinstance(each, str) else model.chat_request(each)
+        if isinstance(each, str):
+            request = model.text_request(each)
+        else:
+            request = model.chat_request(each, folder=Path())
         model.engine.limits.check(request)
         requests.append(replace(request, sampling=flags.sampling_for(model), max_tokens=max_tokens))
     responses = model.run_requests(requests)

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 from pydantic import Field, StrictBool, StrictInt, StrictStr
 
@@ -30,6 +30,14 @@ _DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")  # 1,234 can be rea
 _ORDERS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
 
 
+class Vision(NamedTuple):
+    """Where the processor of a model with a vision encoder is loaded from."""
+
+    name: str
+    revision: str | None = None
+    trust_remote_code: bool = False
+
+
 @dataclass(frozen=True)
 class ChatOptions:
     """The keys of `LanguageModelSpec` that describe the records."""
@@ -40,6 +48,7 @@ class ChatOptions:
     data_version: int = DATA_VERSION
     has_former_prompts: bool = False  # as runs with a `data_version` below 3 were trained
     template_date: date | None = None
+    vision: Vision | None = None  # Without it, a record's `images` are a field like any other.
 
 
 DEFAULT_OPTIONS = ChatOptions()

@@ -745,6 +745,12 @@ _SPLITS = _group(
     ),
     Restriction("baselines", "`baselines`", "A baseline needs the whole model on each agent."),
     Restriction(
+        "images",
+        "images in conversations",
+        "No stage holds the vision encoder.",
+        "Use an agent that can hold the whole model, without --stages and --bits.",
+    ),
+    Restriction(
         "drill",
         "`drill`",
         "They do not inject failures.",
@@ -847,6 +853,12 @@ _SERVERS = (
         "serve-split",
         "Servers of a split model",
         lambda job: False,
+        Restriction(
+            "images",
+            "images in conversations",
+            "No stage holds the vision encoder.",
+            "Remove the image, or serve the whole model.",
+        ),
         Restriction(
             "logits",
             "a language model's logits, or generation settings such as beam search",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import math
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ RawImage = Path | str | bytes | NDArray[Any]
 
 DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more than 8 bits a pixel
 COMMON_MODES = ("RGB", "L", "RGBA")
+COMMON_FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF")
 PREVIEW_PIXELS = (128, 128)  # the least width and height
 
 IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp")
@@ -57,6 +59,23 @@ def decode_image(raw: RawImage, is_preview: bool = False) -> Any:
             f"The data cannot be decoded as an image ({reason}). Use an intact PNG or JPEG file."
         ) from error
     return image
+
+
+def count_pixels(data: bytes) -> int:
+    """Return the size of an image in one of the common formats, without decoding it."""
+    require_package("PIL", "an image")
+    from PIL import Image
+
+    try:
+        with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
+            return math.prod(Image.open(io.BytesIO(data), formats=COMMON_FORMATS).size)
+    except Image.DecompressionBombError as error:
+        raise JobError(f"The image is too large. Scale it down. {error}") from None
+    except (OSError, SyntaxError, ValueError):
+        raise JobError(
+            f"The data is not an image in one of the formats {', '.join(COMMON_FORMATS)}. Convert "
+            "it to PNG or JPEG."
+        ) from None
 
 
 def _in_plain_mode(image: Any) -> Any:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date
 from pathlib import Path
 from typing import Any
 
-from coterie.config.chat_options import DATA_VERSION
+from coterie.config.chat_options import DATA_VERSION, Vision
 from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
 from coterie.config.language_model import LanguageModelSpec
@@ -21,9 +21,11 @@ from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
 from coterie.llm.chat_examples import IGNORED, ChatExamples, load_job_examples
-from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn, render_prompt
+from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
 from coterie.llm.chats import Chat
 from coterie.llm.example_text import Part, example_parts
+from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.image_inputs import chat_request, job_vision
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -40,20 +42,20 @@ class Sample:
 
     prompt: str
     expected: str
-    prompt_ids: tuple[int, ...]
+    request: Request
 
     @classmethod
-    def of(cls, chat: Chat, tokenizer: Any) -> Sample:
+    def of(cls, chat: Chat, tokenizer: Any, vision: Vision | None = None) -> Sample:
         """Take the first response of a conversation, or the continuation of a text."""
         if chat.messages:
             *before, response = chat.messages[: chat.responses[0] + 1]
-            ids = render_prompt(tokenizer, before, chat.tools)
-            return cls(before[-1]["content"], response["content"], tuple(ids))
+            request = chat_request(tokenizer, vision, before, chat.tools, Path())
+            return cls(before[-1]["content"], response["content"], request)
         ids = tokenizer(chat.text, verbose=False)["input_ids"]
         length = min(TEXT_PROMPT_TOKENS, math.ceil(len(ids) / 2))
         parts = (ids[:length], ids[length:])
         prompt, expected = (tokenizer.decode(part, skip_special_tokens=True) for part in parts)
-        return cls(prompt, expected, tuple(ids[:length]))
+        return cls(prompt, expected, Request(tuple(ids[:length])))
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,8 @@ def finetuning_job(
         description += _end_token_warning(
             stop_token_ids(*locate(spec, job.root)), config, tokenizer
         )
-    sample, example = Sample.of(data.sample, tokenizer), example_parts(tokenizer, data.train[0])
+    sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
+    example = example_parts(tokenizer, data.train[0])
     return FinetuningJob(values, description, data.notes, sample, tokenizer, example)
 
 
@@ -251,9 +254,8 @@ def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
 def _respond(model: Any, prepared: FinetuningJob) -> str:
     """Generate the start of a response with greedy decoding."""
     from coterie.llm.generation.engine import Engine
-    from coterie.llm.generation.request import Request, Sampling
 
-    request = Request(prepared.sample.prompt_ids, Sampling(temperature=0), max_tokens=SAMPLE_TOKENS)
+    request = replace(prepared.sample.request, sampling=Sampling(0), max_tokens=SAMPLE_TOKENS)
     try:
         outputs = list(Engine(model, prepared.tokenizer).stream(request))
     except CoterieError as error:  # Training does not depend on the sample.

@@ -11,7 +11,7 @@ from datetime import date
 from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,11 +26,14 @@ from coterie.data.sources import Data, DataSource, files_of, reading
 from coterie.errors import JobError
 from coterie.llm.chat_endings import Endings
 from coterie.llm.chat_responses import ServedTurns
-from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate
+from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, check_messages
 from coterie.llm.chat_tokens import Record, TokenizedFile, size_of
 from coterie.llm.chats import Chat, read_chats
 from coterie.llm.choose_options import choose_options, sample_responses
 from coterie.llm.former_rendering import FormerTurns
+from coterie.llm.image_examples import file_stamps
+from coterie.llm.image_inputs import job_vision
+from coterie.llm.image_parts import read_image, with_urls
 from coterie.llm.template_options import Options, bind_options, check_options, describe
 from coterie.llm.token_cache import Arrays, cached_arrays
 from coterie.llm.validation_split import held_out_records
@@ -43,6 +46,9 @@ class Example(TypedDict):
 
     input_ids: NDArray[np.int64]
     labels: NDArray[np.int64]
+    prompt: NotRequired[str]  # This and the next two are present if the example has images.
+    images: NotRequired[Sequence[str | bytes]]  # full paths, data URLs or the contents of files
+    images_digest: NotRequired[str]
 
 
 @dataclass(frozen=True)
@@ -69,7 +75,7 @@ def load_job_examples(
     """Call `load_examples` with the keys of a job."""
     train, given = DataSource.of(spec.train, root), spec.validation
     validation = DataSource.of(given, root) if isinstance(given, str | list) else given
-    options, model = spec.chat_options, locate(spec, root)
+    options, model = replace(spec.chat_options, vision=job_vision(spec, root)), locate(spec, root)
     if not options.has_former_prompts:
         add_processor_template(tokenizer, *model)
     return load_examples(
@@ -111,10 +117,11 @@ def load_examples(
     reader = _Reader(files, tokenizer, max_length, _dated(options, tokenizer), stop_ids, given)
     settings = [max_length, num_train_files, fraction, asdict(reader.options), sorted(stop_ids)]
     compute = partial(reader.split, num_train_files, fraction)
-    arrays = cached_arrays(files, tokenizer, [*settings, sorted(given.items())], compute)
-    about, examples = json.loads(arrays["about"].tobytes()), _examples(arrays)
+    cached = partial(cached_arrays, files, tokenizer, is_current=reader.has_same_images)
+    arrays = cached([*settings, sorted(given.items())], compute)
+    about, examples = _decoded(arrays["about"]), _examples(arrays)
     if (used := about["template_options"]) != given:  # `finetune` writes them into its job.
-        cached_arrays(files, tokenizer, [*settings, sorted(used.items())], lambda: arrays)
+        cached([*settings, sorted(used.items())], lambda: arrays)
     if about["has_conversations"] and not tokenizer.chat_template:
         tokenizer.chat_template = PLAIN_TEMPLATE
     bind_options(tokenizer, used)
@@ -123,7 +130,7 @@ def load_examples(
         examples[about["num_train"] :],
         tuple(f"{path if n is None else files[n]}: {note}" for n, note in about["notes"]),
         about["num_truncated"],
-        Chat(**about["sample"]),
+        _restored(Chat(**about["sample"])),
         used,
         _describe_choice({name: value for name, value in used.items() if name not in given}),
     )
@@ -196,7 +203,9 @@ class _Reader:
             )
             size = sum(map(size_of, chats))
             with reading(path), progress(f"Tokenizing {path}", size) as advance:
-                data = TokenizedFile(chats, self.template, endings, self.max_length, advance)
+                data = TokenizedFile(
+                    chats, self.template, endings, self.max_length, advance, self.options.vision
+                )
             records += data.records
             self.notes += [(number, note) for note in data.notes()]
             self.num_truncated += len(data.truncated)
@@ -243,11 +252,19 @@ class _Reader:
             "notes": self.notes,
             "num_truncated": self.num_truncated,
             "has_conversations": self.has_conversations,
-            "sample": asdict(sample),
+            "sample": asdict(replace(sample, messages=[*map(with_urls, sample.messages)])),
             "template_options": self.template_options,
         }
-        encoded = np.frombuffer(json.dumps(about, default=str).encode(), np.uint8)
-        return {**_joined([*train, *held_out]), "about": encoded}
+        arrays = {**_joined([*train, *held_out]), "about": _encoded(about)}
+        return {**arrays, "image_files": _encoded(self._image_files(arrays))}
+
+    def has_same_images(self, arrays: Arrays) -> bool:
+        """Check that cached examples were made from the images that the files now name."""
+        return bool(_decoded(arrays["image_files"]) == self._image_files(arrays))
+
+    def _image_files(self, arrays: Arrays) -> list[Any]:
+        stamps = file_stamps([*_decoded(arrays["images"]).values()], self.options.vision)
+        return stamps and [[str(file.path.absolute().parent) for file in self.files], stamps]
 
     def _hold_out(
         self, records: list[Record], fraction: float | None
@@ -277,7 +294,20 @@ class _Reader:
 
 def _key(record: Record) -> bytes:
     """Identify a record by what the model sees, so that its form and its ID do not matter."""
-    return hashlib.sha256(b"".join(tokens.ids.tobytes() for tokens in record[1])).digest()
+    images = "".join(tokens.prompt.digest for tokens in record[1] if tokens.prompt).encode()
+    return hashlib.sha256(b"".join(tokens.ids.tobytes() for tokens in record[1]) + images).digest()
+
+
+def _restored(sample: Chat) -> Chat:
+    return replace(sample, messages=check_messages(sample.messages)) if sample.messages else sample
+
+
+def _encoded(value: object) -> NDArray[np.uint8]:
+    return np.frombuffer(json.dumps(value, default=str).encode(), np.uint8)
+
+
+def _decoded(array: NDArray[np.uint8]) -> Any:
+    return json.loads(array.tobytes())
 
 
 def _joined(records: Sequence[Record]) -> Arrays:
@@ -286,6 +316,7 @@ def _joined(records: Sequence[Record]) -> Arrays:
         "ids": np.concatenate([tokens.ids for tokens in examples]),
         "is_label": np.concatenate([tokens.is_label for tokens in examples]),
         "bounds": np.cumsum([0, *(len(tokens.ids) for tokens in examples)]),
+        "images": _encoded({n: each.prompt for n, each in enumerate(examples) if each.prompt}),
     }
 
 
@@ -293,4 +324,13 @@ def _examples(arrays: Arrays) -> list[Example]:
     ids, is_label = arrays["ids"].astype(np.int64), arrays["is_label"]
     labels = ids if is_label.all() else np.where(is_label, ids, IGNORED)
     bounds = pairwise(arrays["bounds"].tolist())
-    return [Example(input_ids=ids[start:stop], labels=labels[start:stop]) for start, stop in bounds]
+    examples = [Example(input_ids=ids[a:b], labels=labels[a:b]) for a, b in bounds]
+    for number, (text, urls, digest) in _decoded(arrays["images"]).items():
+        examples[int(number)].update({"prompt": text, "images": urls, "images_digest": digest})
+    return examples
+
+
+def image_files(example: Example) -> list[bytes]:
+    """Return the contents of an example's images."""
+    images = example.get("images", ())
+    return [each if isinstance(each, bytes) else read_image(each, Path()) for each in images]

@@ -8,13 +8,14 @@ import os
 import secrets
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from coterie.config.data_names import is_on_hub
 from coterie.errors import JobError
 from coterie.llm.chat_records import without_nulls
+from coterie.llm.image_parts import url_of
 
 
 def file_names(data: object) -> list[str]:
@@ -111,11 +112,13 @@ def _json(value: object) -> str:
     try:
         return json.dumps(value, ensure_ascii=False, default=_plain)
     except (TypeError, ValueError, RecursionError) as error:
-        # A field such as a date or an image is an error only if training would read it.
+        # A field such as a date is an error only if training would read it.
         return json.dumps({"not JSON": str(error)})
 
 
 def _plain(value: Any) -> Any:
     if hasattr(value, "tolist"):
         return value.tolist()
+    with suppress(JobError):  # An image may be an object of Pillow, its bytes or its path.
+        return url_of(value)
     raise TypeError(type(value).__name__)

@@ -12,6 +12,14 @@ from functools import lru_cache, partial
 from typing import Any, Literal
 
 from coterie.errors import JobError, quoted
+from coterie.llm.image_parts import (
+    IMAGE_PART,
+    IMAGES,
+    content_parts,
+    images_of,
+    is_image_part,
+    joined_parts,
+)
 
 Message = Mapping[str, Any]
 Tools = Sequence[Mapping[str, Any]] | None
@@ -20,6 +28,10 @@ ContentForm = Literal["text", "parts", "none"]
 NO_TOOLS = (
     "The model's chat template does not support tools. Remove `tools` and `tool_calls`, or use a "
     "model that supports them."
+)
+NO_VISION = (
+    "The conversation has an image, but this model reads only text. Remove the image, or use a "
+    "model with a vision encoder."
 )
 ROLES = ("system", "user", "assistant", "tool")
 # For base models. It adds no tokens, whose embeddings a LoRA adapter could not learn.
@@ -64,14 +76,14 @@ class ChatTemplate:
         text = self.text(messages, tools, is_prompt=True)
         self.check_roles(messages, tools, text)
         self.check_tools(messages, tools, text, is_prompt=True)
+        self._check_images(messages, tools, text)
         return text
 
     def text(self, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
         """Render checked messages, or raise JobError if the template refuses them."""
         form = self._content_form()
-        text = self._apply(
-            [*map(_with_parts, messages)] if form == "parts" else messages, tools, is_prompt
-        )
+        written = [_with_parts(m) if form == "parts" or images_of([m]) else m for m in messages]
+        text = self._apply(written, tools, is_prompt)
         if form == "none" and messages[-1]["content"].strip() not in text:
             raise JobError(
                 "The model's chat template leaves out the text of messages. Use a model for text."
@@ -112,6 +124,30 @@ class ChatTemplate:
             raise JobError(NO_TOOLS)
         if without_calls != list(messages) and text == self.probe(without_calls, tools, is_prompt):
             raise JobError(NO_TOOLS)
+
+    def places_images(self) -> bool:
+        """Check whether the template writes a placeholder for an image beside a user's text."""
+        texts = [
+            self.probe([{**QUESTION, **joined_parts([*parts, QUESTION["content"]])}], None, True)
+            for parts in ([], [IMAGE_PART])
+        ]
+        # A template for texts may print the list of parts.
+        is_printed = str(IMAGE_PART) in texts[1] or json.dumps(IMAGE_PART) in texts[1]
+        return QUESTION["content"] in texts[1] and texts[0] != texts[1] and not is_printed
+
+    def _check_images(self, messages: Sequence[Message], tools: Tools, prompt: str) -> None:
+        """Raise JobError unless each message's images have a place in the rendered `prompt`."""
+        for position, message in enumerate(messages):
+            if not images_of([message]):
+                continue
+            changed = [*messages]
+            changed[position] = {**message, "content": [IMAGE_PART, *content_parts(message)]}
+            if not self.places_images() or prompt == self.probe(changed, tools, is_prompt=True):
+                raise JobError(
+                    f"The model's chat template has no place for the image in message "
+                    f"{position + 1}. Put images into a user's message, and use the model's "
+                    "instruction-tuned version."
+                )
 
     def _content_form(self) -> ContentForm:
         """Find out whether the template reads a message's text as a string or as parts."""
@@ -168,6 +204,8 @@ def _on_day(source: str, day: date) -> str:
 def _with_parts(message: Message) -> Message:
     if not isinstance(message["content"], str):
         return message
+    if images_of([message]):
+        return {**without_fields(message, [IMAGES]), "content": content_parts(message)}
     return {**message, "content": [{"type": "text", "text": message["content"]}]}
 
 
@@ -190,7 +228,9 @@ def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = No
     Raises:
         JobError: If a message is malformed, or the template cannot express the conversation.
     """
-    return encode(tokenizer, ChatTemplate(tokenizer).prompt(check_messages(messages), tools))
+    if images_of(checked := check_messages(messages)):
+        raise JobError(NO_VISION)
+    return encode(tokenizer, ChatTemplate(tokenizer).prompt(checked, tools))
 
 
 def render_text(tokenizer: Any, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
@@ -253,17 +293,24 @@ def _check_message(message: object, name: str) -> dict[str, Any]:
         checked["tool_calls"] = [_check_call(call, name) for call in listed]
     elif "content" not in checked:
         raise JobError(f"{name} has no `content`. Add it.")
-    return {**checked, "role": role, "content": _content(checked.get("content", ""), name)}
+    content = _content(checked.get("content", ""), name)
+    if IMAGES in content and role == "assistant":
+        raise JobError(f"{name} is a response with an image, which no model can write. Remove it.")
+    return {**checked, "role": role, **content}
 
 
-def _content(content: object, name: str) -> str:
+def _content(content: object, name: str) -> dict[str, Any]:
     if not isinstance(content, list):
-        return check_text(content, f"The content of {name.lower()}")
-    if not all(isinstance(part, Mapping) and part.get("type") == "text" for part in content):
-        raise JobError(f"{name} has a part that is not of the type `text`. Remove that part.")
-    if not all("text" in part for part in content):
+        return {"content": check_text(content, f"The content of {name.lower()}")}
+    return joined_parts(part if is_image_part(part) else _text_of(part, name) for part in content)
+
+
+def _text_of(part: object, name: str) -> str:
+    if not isinstance(part, Mapping) or part.get("type") != "text":
+        raise JobError(f"{name} has a part that is neither a text nor an image. Remove that part.")
+    if "text" not in part:
         raise JobError(f"{name} has a part with no field `text`. Put its text into that field.")
-    return "\n".join(check_text(part.get("text"), f"A part of {name.lower()}") for part in content)
+    return check_text(part["text"], f"A part of {name.lower()}")
 
 
 def _check_call(call: object, name: str) -> dict[str, Any]:

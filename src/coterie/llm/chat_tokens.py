@@ -5,19 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.chat_options import Vision
 from coterie.errors import JobError
 from coterie.llm.chat_endings import Endings
 from coterie.llm.chat_rendering import Span, Turns, render_chat
 from coterie.llm.chat_responses import ServedTurns
-from coterie.llm.chat_template import REASONING_FIELDS, ChatTemplate
+from coterie.llm.chat_template import REASONING_FIELDS, ChatTemplate, without_fields
 from coterie.llm.chats import Chat, note_fields, note_places
 from coterie.llm.former_rendering import FormerTurns
+from coterie.llm.image_examples import ExampleTokens, image_examples
+from coterie.llm.image_inputs import image_template
+from coterie.llm.image_parts import IMAGES, images_of
 from coterie.llm.long_text import tokenize_long_text
-from coterie.llm.prompt_tokens import EncodedText, Labeller, Tokens
+from coterie.llm.prompt_tokens import EncodedText, Labeller
 from coterie.llm.template_fields import TemplateFields
 
 BATCH_CHARS = 250_000
@@ -28,7 +34,7 @@ NO_REASONING = (
 _OPTIONS = {"verbose": False, "return_attention_mask": False, "return_token_type_ids": False}
 
 # The examples of a conversation, or a piece of a text. They stay on one side of the split.
-Record = tuple[Chat, list[Tokens]]
+Record = tuple[Chat, list[ExampleTokens]]
 
 
 class TokenizedFile:
@@ -41,12 +47,14 @@ class TokenizedFile:
         endings: Endings | None,
         max_length: int,
         advance: Callable[[int], None],
+        vision: Vision | None = None,
     ) -> None:
         """Tokenize the chats. Without `endings`, they are rendered as in `data_version` 2."""
         self._chats, self._advance, tokenizer = chats, advance, template.tokenizer
         self._tokenizer, self._max_length = tokenizer, max_length
         self._turns: Turns = ServedTurns(template, endings) if endings else FormerTurns(template)
         self._fields, self._labeller = TemplateFields(self._turns), Labeller(tokenizer, endings)
+        self._vision, self._template, self._endings = vision, template, endings
         self._without_reasoning: list[str] = []
         self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
         self._skipped: list[str] = []
@@ -56,8 +64,12 @@ class TokenizedFile:
         if not self.records:
             raise JobError(
                 f"No response starts within the first {max_length} tokens of its conversation. "
-                "Raise --max-length, or `max_length` in the job."
+                f"Raise --max-length, or `max_length` in the job.{self._about_images()}"
             )
+
+    def _about_images(self) -> str:
+        has_images = self._vision and any(images_of(chat.messages) for chat in self._chats)
+        return " Images count with all their tokens, so smaller ones help." if has_images else ""
 
     def notes(self) -> list[str]:
         """Return the warnings about what is not trained on as it is written."""
@@ -119,12 +131,14 @@ class TokenizedFile:
     def _render(self, chat: Chat) -> list[tuple[str, list[Span]]]:
         if not chat.messages:
             return [(chat.text, [])]
+        if has_images := self._vision and images_of(chat.messages):  # The text decides the notes.
+            chat = replace(chat, messages=[without_fields(m, [IMAGES]) for m in chat.messages])
         with naming_place(chat.place):
             rendered = render_chat(self._turns, chat)
         self._fields.check(chat, rendered)
         if rendered.lacks_reasoning:
             self._without_reasoning.append(chat.place)
-        return rendered.texts
+        return rendered.texts[:1] if has_images else rendered.texts
 
     def _add_batch(self, batch: list[tuple[Chat, str, list[Span]]]) -> None:
         first = batch[0][0]
@@ -142,13 +156,23 @@ class TokenizedFile:
                 continue
             encoding = encoded.encodings[row] if self._has_offsets else None
             with naming_place(chat.place):
-                examples = self._labeller.examples(EncodedText(text, ids, encoding), spans)
+                examples = self._examples(chat, EncodedText(text, ids, encoding), spans)
             for example in examples:
-                self._add_conversation(chat, *example)
+                self._add_conversation(chat, example)
 
-    def _add_conversation(
-        self, chat: Chat, ids: NDArray[np.int32], is_label: NDArray[np.bool_]
-    ) -> None:
+    def _examples(self, chat: Chat, encoded: EncodedText, spans: list[Span]) -> list[ExampleTokens]:
+        if self._vision and images_of(chat.messages):
+            return [*image_examples(chat, self._image_turns, self._labeller, self._vision)]
+        return [ExampleTokens(*each) for each in self._labeller.examples(encoded, spans)]
+
+    @cached_property
+    def _image_turns(self) -> Turns:
+        assert self._vision is not None
+        assert self._endings is not None
+        return ServedTurns(image_template(self._template, self._vision), self._endings)
+
+    def _add_conversation(self, chat: Chat, example: ExampleTokens) -> None:
+        ids, is_label, prompt = example
         trained = is_label[1 : self._max_length].nonzero()[0]
         if len(trained) == 0:
             self._skipped.append(chat.place)
@@ -158,7 +182,7 @@ class TokenizedFile:
         if not self.records or self.records[-1][0] is not chat:
             self.records.append((chat, []))
         end = trained[-1] + 2  # Tokens after the last label would only cost time.
-        self.records[-1][1].append(Tokens(ids[:end].copy(), is_label[:end].copy()))
+        self.records[-1][1].append(ExampleTokens(ids[:end].copy(), is_label[:end].copy(), prompt))
 
     def _add_text(self, chat: Chat, ids: NDArray[np.int32]) -> None:
         """Split a text into pieces that overlap by one token, so that each token is predicted."""
@@ -168,7 +192,7 @@ class TokenizedFile:
             raise JobError(f"{chat.place.capitalize()}: The text has only one token. Remove it.")
         for start in range(0, len(ids) - 1, self._max_length - 1):
             piece = ids[start : start + self._max_length]
-            self.records.append((chat, [Tokens(piece, np.ones(len(piece), np.bool_))]))
+            self.records.append((chat, [ExampleTokens(piece, np.ones(len(piece), np.bool_))]))
 
 
 def size_of(chat: Chat) -> int:

@@ -41,7 +41,9 @@ from coterie.llm.chat_messages import (
     take,
 )
 from coterie.llm.chat_records import Records, read_records
-from coterie.llm.chat_template import Message, Tools, check_messages, check_text
+from coterie.llm.chat_template import NO_VISION, Message, Tools, check_messages, check_text
+from coterie.llm.image_parts import IMAGES, images_of, is_image_part
+from coterie.llm.image_records import with_full_paths, with_listed_images
 from coterie.runs.log.event_text import join_some
 
 MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
@@ -100,6 +102,8 @@ def read_chats(
                 if parser.excluded
                 else "No record has a response or a text to train on. Add the responses."
             )
+    for chat in parser.chats if options.vision else ():
+        with_full_paths(chat.messages, file.path.parent)
     return parser.chats, notes + parser.notes()
 
 
@@ -236,7 +240,7 @@ class _Parser:
         marks = self.marks
         extra = {name: value for name, value in message.items() if name not in MESSAGE_FIELDS}
         if isinstance(parts := message["content"], list):
-            objects = (part for part in parts if isinstance(part, dict))
+            objects = (p for p in parts if isinstance(p, dict) and not is_image_part(p))
             extra["content"] = [{k: p[k] for k in p if k not in ("type", "text")} for p in objects]
             paths = (path for path, _ in leaves(extra["content"], "messages.content"))
             marks.unused.update((path, None) for path in paths if not marks.is_ignored(path))
@@ -253,13 +257,16 @@ class _Parser:
 
 def _checked(messages: Sequence[Message], options: ChatOptions) -> list[dict[str, Any]]:
     checked = check_messages(messages) if messages else []
+    if options.vision is None and images_of(checked):
+        raise JobError(NO_VISION)
     if options.data_version > 1:
         decode_arguments(checked)
     return checked
 
 
 def _check_size(chat: Chat) -> None:
-    num_chars = sum(len(str(value)) for message in chat.messages for value in message.values())
+    texts = (value for each in chat.messages for name, value in each.items() if name != IMAGES)
+    num_chars = sum(len(str(value)) for value in texts)
     for size, limit, unit in (
         (len(chat.text), MAX_TEXT_CHARS, "characters"),
         (num_chars + len(str(chat.tools or "")), MAX_CONVERSATION_CHARS, "characters"),
@@ -332,6 +339,8 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
         messages = []
     if not messages:
         return Chat(place, text=_take_text(fields, ["text"]))
+    if options.vision is not None:
+        messages = [*map(dict, with_listed_images(messages, fields))]
     if (system := _take_text(fields, SYSTEM_PROMPTS)) and messages[0].get("content") != system:
         messages.insert(0, {"role": "system", "content": system})
     tools = from_json(take(fields, ["tools"])[1] or [], "The field `tools`")

@@ -14,9 +14,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from coterie.config.chat_options import Vision
+from coterie.errors import JobError
 from coterie.llm.attention import is_packed, row_arguments
-from coterie.llm.chat_examples import Example
-from coterie.llm.model import blocks_of
+from coterie.llm.chat_examples import Example, image_files
+from coterie.llm.description import blocks_of
+from coterie.llm.image_inputs import process_images
 from coterie.llm.packing import MicroBatch, count_labels, pack
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model, device_of, eval_mode
@@ -28,7 +31,10 @@ MAX_MEMORY_FRACTION = 0.4  # of free memory, for activations; several agents may
 
 
 def summed_losses(
-    model: nn.Module, examples: Sequence[Example], dtype: torch.dtype = torch.float32
+    model: nn.Module,
+    examples: Sequence[Example],
+    dtype: torch.dtype = torch.float32,
+    vision: Vision | None = None,
 ) -> Iterator[Tensor]:
     """Yield the summed token losses of each micro-batch, computed in the precision `dtype`."""
     device = device_of(model)
@@ -42,25 +48,43 @@ def summed_losses(
             torch.autocast(device.type, dtype) if dtype != torch.float32 else nullcontext(),
             _recomputing(blocks) if recomputes else nullcontext(),
         ):
-            logits = _label_logits(model, row, device)
+            logits = _label_logits(model, row, _arguments(model, row, vision))
         loss = F.cross_entropy(logits.float(), row.labels_L.to(device), reduction="sum")
         del logits  # the backward pass needs their memory
         yield loss
 
 
 def mean_loss(
-    model: nn.Module, examples: Sequence[Example], dtype: torch.dtype = torch.float32
+    model: nn.Module,
+    examples: Sequence[Example],
+    dtype: torch.dtype = torch.float32,
+    vision: Vision | None = None,
 ) -> float:
     """Evaluate a causal language model, and return its mean loss over all labelled tokens."""
     with eval_mode(model):
-        return math.fsum(map(float, summed_losses(model, examples, dtype))) / count_labels(examples)
+        return math.fsum(map(float, summed_losses(model, examples, dtype, vision))) / count_labels(
+            examples
+        )
 
 
-def _label_logits(model: nn.Module, row: MicroBatch, device: torch.device) -> Tensor:
+def _arguments(model: Any, row: MicroBatch, vision: Vision | None) -> dict[str, Any]:
+    tokens_T = row.tokens_T.to(device_of(model))
+    arguments = row_arguments(tokens_T, row.lengths)
+    if (example := row.with_images) is None:
+        return arguments
+    inputs = process_images(vision, example["prompt"], image_files(example))
+    if inputs.tokens != tuple(row.tokens_T[: int(row.positions_L[0]) + 1].tolist()):
+        raise JobError(
+            "An image now takes other tokens than when the data was read. Restore the images and "
+            "the model's processor, or start the run again."
+        )
+    return arguments | inputs.arguments(tokens_T, model.dtype)
+
+
+def _label_logits(model: nn.Module, row: MicroBatch, arguments: dict[str, Any]) -> Tensor:
     """Return the logits that predict labels, and skip the output layer elsewhere if possible."""
-    arguments = row_arguments(row.tokens_T.to(device), row.lengths)
     # Positions count from the end, because prompt tuning puts virtual tokens before the row.
-    positions_L = row.positions_L.to(device) - len(row.tokens_T)
+    positions_L = row.positions_L.to(device_of(model)) - len(row.tokens_T)
     if "logits_to_keep" in inspect.signature(base_model(model).forward).parameters:
         logits: Tensor = model(**arguments, logits_to_keep=positions_L).logits[0]
         return logits

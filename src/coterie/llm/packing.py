@@ -24,6 +24,7 @@ class MicroBatch:
     lengths: tuple[int, ...]  # of each example in the row
     positions_L: Tensor  # in the row
     labels_L: Tensor
+    with_images: Example | None = None  # the row's only example, if it has images
 
     @classmethod
     def of(cls, examples: Sequence[Example]) -> MicroBatch:
@@ -38,7 +39,8 @@ class MicroBatch:
         tokens_T = torch.from_numpy(np.concatenate([e["input_ids"][:n] for e, n in sized]))
         labels_T = torch.from_numpy(np.concatenate([e["labels"][1 : n + 1] for e, n in sized]))
         positions_L = (labels_T != IGNORED).nonzero()[:, 0]
-        return cls(tokens_T, tuple(n for _, n in sized), positions_L, labels_T[positions_L])
+        lengths, with_images = tuple(n for _, n in sized), [e for e in examples if "images" in e]
+        return cls(tokens_T, lengths, positions_L, labels_T[positions_L], *with_images)
 
 
 def input_length(example: Example) -> int:
@@ -52,11 +54,11 @@ def count_labels(examples: Iterable[Example]) -> int:
 
 
 def pack(examples: Sequence[Example], max_tokens: int) -> list[MicroBatch]:
-    """Pack examples into rows of at most `max_tokens`. A longer example gets its own row."""
+    """Pack examples into rows of `max_tokens`. One that is longer or has images stays alone."""
     rows: list[list[Example]] = []
     free_tokens: list[int] = []
     for example in sorted(examples, key=input_length, reverse=True):
-        length = input_length(example)
+        length = max_tokens + 1 if "images" in example else input_length(example)
         row = next((n for n, free in enumerate(free_tokens) if free >= length), len(rows))
         if row == len(rows):
             rows.append([])

@@ -57,7 +57,7 @@ class Labeller:
             if self._endings is None or self._is_as_served(encoded, span, start, stop):
                 is_label[start:stop] = True
             else:
-                separate.append(self._separate(encoded.text[: span[0]], encoded.text[slice(*span)]))
+                separate.append(self.separate(encoded.text[: span[0]], encoded.text[slice(*span)]))
         return separate if len(separate) == len(spans) else [Tokens(ids, is_label), *separate]
 
     def _num_tokens_before(self, encoded: EncodedText, end: int) -> int:
@@ -80,7 +80,7 @@ class Labeller:
                 return True
         return self._encode(encoded.text[: span[0]]) == encoded.ids[:start]
 
-    def _separate(self, prompt: str, response: str) -> Tokens:
+    def separate(self, prompt: str, response: str) -> Tokens:
         """Tokenize a prompt and its response apart, as they are during generation."""
         assert self._endings is not None
         (body, stop_ids), prompt_ids = self._endings.split(response), self._encode(prompt)

@@ -6,9 +6,11 @@ renders the same prompts, also after an export, and a caller can still pass othe
 
 from __future__ import annotations
 
+import copy
 import difflib
 import inspect
 import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -38,6 +40,7 @@ _PROBES: tuple[tuple[Any, Any, bool], ...] = (
     ([QUESTION, _CALL, _RESULT, REASONED_RESPONSE, QUESTION], [PROBE_TOOL], True),
     ([_PICTURE, PLAIN_RESPONSE, QUESTION], None, True),
 )
+_HEAD = re.compile(r"(\{%- set (\w+) = \2 if \2 is defined else .* %\}\n)+")
 _GLOBALS = ("messages", "strftime_now", "raise_exception", "namespace", "range", "dict")
 
 
@@ -51,6 +54,15 @@ def bind_options(tokenizer: Any, options: Options) -> None:
         tokenizer.chat_template = {name: head + each for name, each in template.items()}
     elif template:
         tokenizer.chat_template = head + template
+
+
+def with_other_template(tokenizer: Any, source: str) -> Any:
+    """Return a copy of a tokenizer that has another chat template, and the same bound options."""
+    own = tokenizer.chat_template or ""
+    head = _HEAD.match(own if isinstance(own, str) else next(iter(own.values())))
+    other = copy.copy(tokenizer)
+    other.chat_template = (head[0] if head else "") + source
+    return other
 
 
 def check_options(tokenizer: Any, options: Options) -> None:

@@ -35,7 +35,11 @@ Arrays = dict[str, NDArray[Any]]
 
 
 def cached_arrays(
-    files: Sequence[DataFile], tokenizer: Any, settings: object, compute: Callable[[], Arrays]
+    files: Sequence[DataFile],
+    tokenizer: Any,
+    settings: object,
+    compute: Callable[[], Arrays],
+    is_current: Callable[[Arrays], bool] = lambda arrays: True,
 ) -> Arrays:
     """Return what `compute` has returned for the same files, tokenizer and settings, or call it."""
     paths, parts = [file.path for file in files], [file.part for file in files]
@@ -44,7 +48,7 @@ def cached_arrays(
     described = json.dumps([contents, parts, settings, _state(tokenizer), _code()], default=str)
     folder = cache_folder() / TOKENS / hashlib.sha256(described.encode()).hexdigest()
     with _locked(folder):
-        if (arrays := _load(folder)) is None:
+        if (arrays := _load(folder)) is None or not is_current(arrays):
             arrays = compute()
             if _contents(paths) == contents:  # A file may have been edited in the meantime.
                 _store(folder, arrays, f"tokens/{paths[0].name}")

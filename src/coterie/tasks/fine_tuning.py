@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from coterie.config.chat_options import Vision
 from coterie.config.data_names import listed
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
@@ -21,14 +22,15 @@ from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config
 from coterie.errors import JobError
 from coterie.llm.attention import check_causal, enable_packing
-from coterie.llm.chat_examples import ChatExamples, load_job_examples
+from coterie.llm.chat_examples import ChatExamples, Example, image_files, load_job_examples
+from coterie.llm.image_inputs import job_vision
+from coterie.llm.lora_targets import with_adapter
 from coterie.llm.loss import summed_losses
 from coterie.llm.model import (
     initialize_adapter,
     keep_only_adapter_in_state,
     load_base,
     load_base_tokenizer,
-    with_adapter,
 )
 from coterie.llm.packing import count_labels
 from coterie.machine.precision import fastest_dtype, is_slow
@@ -61,6 +63,7 @@ class LanguageModel:
         data = load_data(", ".join(listed(spec.train)), self._read)
         self.train, self._validation = data.datasets
         self._summary, self._notes = data.summary, data.notes
+        self.has_images: bool = data.summary["has_images"]
         # Agents compare this hash of the tokenized examples.
         self.examples_digest: str = data.summary["digest"]
         # Steps are divided among agents by the tokens of each example.
@@ -81,7 +84,7 @@ class LanguageModel:
             "template_options": dict(examples.template_options),
         }
         notes = (*examples.choice, *examples.notes)
-        return LoadedData([examples.train, examples.validation], summary, notes)
+        return LoadedData([*map(_sendable, (examples.train, examples.validation))], summary, notes)
 
     @property
     def args(self) -> Mapping[str, Any]:
@@ -141,7 +144,14 @@ class LanguageModel:
     def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
         """Yield each micro-batch's part of the mean loss."""
         num_labels = count_labels(batch.data)
-        return (loss / num_labels for loss in summed_losses(model, batch.data, self.dtype))
+        return (loss / num_labels for loss in self._summed_losses(model, batch.data))
+
+    def _summed_losses(self, model: nn.Module, examples: Sequence[Example]) -> Iterator[Tensor]:
+        return summed_losses(model, examples, self.dtype, self._vision)
+
+    @cached_property
+    def _vision(self) -> Vision | None:
+        return job_vision(self.spec, self.root) if self.has_images else None
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Compute the mean loss, and keep the activations of all micro-batches."""
@@ -164,7 +174,7 @@ class LanguageModel:
         num = len(self._validation)
         for start, stop in pairwise(bounds or (*range(0, num, VALIDATION_BATCH_SIZE), num)):
             examples = read_samples(self._validation, range(start, stop))
-            loss_sum = math.fsum(map(float, summed_losses(model, examples, self.dtype)))
+            loss_sum = math.fsum(map(float, self._summed_losses(model, examples)))
             yield stop - start, (loss_sum, count_labels(examples))
 
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
@@ -190,15 +200,35 @@ class LanguageModel:
         return (*self._notes, slow)
 
 
+@dataclass(frozen=True)
+class _WithImageFiles:
+    """Reads the images of an example when it is fetched, so that any agent can be sent them."""
+
+    examples: Sequence[Example]
+
+    def __len__(self) -> int:
+        return len(self.examples)
+
+    def __getitem__(self, index: int) -> Example:
+        example = self.examples[index]
+        return {**example, "images": image_files(example)} if "images" in example else example
+
+
+def _sendable(examples: Sequence[Example]) -> Any:
+    return _WithImageFiles(examples) if any("images" in each for each in examples) else examples
+
+
 def _summarize(examples: ChatExamples) -> dict[str, Any]:
     """Compute everything that needs all examples, for agents that receive only some of them."""
     train, digest = examples.train, hashlib.sha256()
     for example in train:
         digest.update(example["input_ids"].tobytes() + example["labels"].tobytes())
+        digest.update(example.get("images_digest", "").encode())
     return {
         "digest": digest.hexdigest(),
         "lengths": [len(each["input_ids"]) for each in train] if len(train) <= MAX_COSTS else [],
         "num_tokens": examples.num_tokens,
+        "has_images": any("images" in each for each in (*train, *examples.validation)),
         "max_token": max(int(each["input_ids"].max()) for each in (*train, *examples.validation)),
     }
 

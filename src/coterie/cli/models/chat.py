@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from coterie.serving.models.conversation import Conversation
     from coterie.serving.models.language_model import LanguageModel
 
-CLEAR, EXIT = "/clear", "/exit"
+CLEAR, EXIT, IMAGE = "/clear", "/exit", "/image "
 MAX_TOKENS = 1024
 PREDICTION_KEYS = frozenset({"chat_template", "columns"})
 
@@ -72,6 +72,10 @@ def chat(
     message: Annotated[
         str | None, typer.Argument(metavar="[MESSAGE]", help="Respond to this message and exit.")
     ] = None,
+    image: Annotated[
+        list[Path] | None,
+        typer.Option(metavar="FILE", help="An image for the first message. Repeat it for more."),
+    ] = None,
     options: ChatOptions = ChatOptions(),
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
@@ -80,7 +84,8 @@ def chat(
 
     RUN can also be a model folder, an adapter folder or a name on the Hugging Face Hub. Each line
     of standard input is one message. Ctrl-C stops a response, `/clear` starts a new conversation,
-    and `/exit` or Ctrl-D ends the chat.
+    and `/exit` or Ctrl-D ends the chat. If the model has a vision encoder, `/image FILE` adds an
+    image to the next message.
 
         coterie chat support
         coterie chat support "How do I reset my password?"
@@ -92,6 +97,8 @@ def chat(
         model = conversation.model
         if not model.tokenizer.chat_template:
             _warn(f"{model.name} has no chat template, so it may not have learned to chat.")
+        for path in image or ():
+            conversation.attach(str(path))
         is_interactive = message is None and sys.stdin.isatty()
         if is_interactive:
             print(
@@ -142,8 +149,19 @@ def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]
             return
         if line == CLEAR:
             conversation.clear()
+        elif line.startswith(IMAGE) and conversation.model.module.config.sub_configs:
+            _attach(conversation, line.removeprefix(IMAGE).strip().strip("'\""), is_interactive)
         elif line:
             yield line
+
+
+def _attach(conversation: Conversation, path: str, is_interactive: bool) -> None:
+    try:
+        conversation.attach(path)
+    except JobError as error:
+        if not is_interactive:
+            raise
+        print_error(str(error))
 
 
 def _respond(

@@ -1,4 +1,4 @@
-"""Loads configurations, tokenizers and image processors from the Hugging Face Hub or a folder."""
+"""Loads configurations, tokenizers and processors from the Hugging Face Hub or a folder."""
 
 from __future__ import annotations
 
@@ -38,6 +38,56 @@ def load_image_processor(source: str | Path) -> Any:
     """Load the image processor of a model."""
     require_package("PIL", "an image processor")
     return _load("AutoImageProcessor", source, None, trust_remote_code=False)
+
+
+def load_processor(
+    source: str | Path, revision: str | None = None, trust_remote_code: bool = False
+) -> Any:
+    """Load the processor that turns a text and its images into the inputs of a model."""
+    require_package("PIL", "images in conversations")
+    try:
+        processor = _load("AutoProcessor", source, revision, trust_remote_code)
+    except JobError as error:
+        if not isinstance(error.__cause__, ImportError | ValueError):
+            raise
+        try:
+            processor = _processor_without_video(source, revision, trust_remote_code)
+        except Exception:  # The first error says what is missing.
+            if "torchvision" in str(error).lower():
+                raise JobError(
+                    f"The processor of {source} needs torchvision for images. Install the version "
+                    "that belongs to your PyTorch."
+                ) from error
+            raise error from error.__cause__
+    if getattr(processor, "image_processor", None) is None:
+        raise JobError(
+            f"{source} has no processor for images. Save one there with save_pretrained, or remove "
+            "the images."
+        )
+    return processor
+
+
+def _processor_without_video(source: str | Path, revision: str | None, trust: bool) -> Any:
+    """Assemble a processor without its part for videos, which alone needs torchvision."""
+    import transformers
+
+    kind = transformers.PROCESSOR_MAPPING[type(load_config(source, revision, trust))]
+
+    class WithoutVideo(kind):  # type: ignore[misc,valid-type]
+        def check_argument_for_proper_class(self, name: str, part: Any) -> Any:
+            return part and super().check_argument_for_proper_class(name, part)
+
+    loaders = {
+        "tokenizer": "AutoTokenizer",
+        "image_processor": "AutoImageProcessor",
+        "feature_extractor": "AutoFeatureExtractor",
+    }
+    parts = [
+        None if name == "video_processor" else _load(loaders[name], source, revision, trust)
+        for name in kind.get_attributes()
+    ]
+    settings, _ = kind.get_processor_dict(str(source), revision=revision or "main")
+    return WithoutVideo.from_args_and_dict(parts, settings)
 
 
 def load_generation_config(model: Any, source: str | Path, revision: str | None) -> None:

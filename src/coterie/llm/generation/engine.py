@@ -17,9 +17,10 @@ from coterie.llm.generation.base_engine import (
     model_context_tokens,
 )
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
-from coterie.llm.generation.request import Limits
-from coterie.llm.generation.sampling import sample_output
-from coterie.llm.generation.scheduler import Scheduler, Sequence
+from coterie.llm.generation.image_responses import ImageResponses
+from coterie.llm.generation.request import Limits, Output
+from coterie.llm.generation.sampling import Logits, sample_output
+from coterie.llm.generation.scheduler import Chunk, Scheduler, Sequence
 from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
@@ -68,6 +69,7 @@ class Engine(BaseEngine):
             options.max_batch_tokens or default_batch_tokens,
             budgets=(budget,),
         )
+        self._images = ImageResponses(module, context_tokens)
         self.limits = replace(limits, context_tokens=context_tokens)
         super().__init__(
             tokenizer, end_tokens(model.generation_config, tokenizer), options.max_running
@@ -78,32 +80,43 @@ class Engine(BaseEngine):
         if not self._responses:
             return []
         batch = self._scheduler.schedule()
+        with_images = {key for key, each in self._responses.items() if each.request.images}
+        texts, image_chunks = self._images.take(batch, with_images)
         try:
             with torch.inference_mode():
-                logits_BV = self._runner.run(batch)[0].float().cpu().numpy()
+                rows = self._runner.run(texts)[0].float().cpu().numpy() if texts.chunks else ()
         except Exception as error:
             return self._fail_running(error)
         self._scheduler.advance(batch)
-        ready = [chunk.id for chunk in batch.chunks if chunk.needs_logits]
+        ready = [chunk for chunk in texts.chunks if chunk.needs_logits]
         outputs: StepOutputs = []
-        for request_id, logits_V in zip(ready, logits_BV, strict=True):
-            response = self._responses[request_id]
-            request, tokens = response.request, response.sequence.tokens
+        for chunk, logits_V in (*zip(ready, rows, strict=True), *((c, None) for c in image_chunks)):
             try:
-                sampled = sample_output(
-                    logits_V, request.sampling, tokens, len(request.prompt), request.logprobs
-                )
-                outputs.append((request_id, self._extend(response, sampled)))
+                outputs.append((chunk.id, self._continue(chunk, logits_V)))
             except Exception as error:  # One response must not end the others.
-                self.cancel(request_id)
-                outputs.append((request_id, as_failure(error)))
+                self.cancel(chunk.id)
+                outputs.append((chunk.id, as_failure(error)))
         return outputs
 
+    def _continue(self, chunk: Chunk, logits_V: Logits | None) -> Output:
+        """Sample the token after a chunk. The logits of a response to images are computed here."""
+        response = self._responses[chunk.id]
+        request, tokens = response.request, response.sequence.tokens
+        if logits_V is None:
+            logits_V = self._images.logits(chunk, request.images).float().cpu().numpy()
+        sampled = sample_output(
+            logits_V, request.sampling, tokens, len(request.prompt), request.logprobs
+        )
+        return self._extend(response, sampled)
+
     def _enqueue(self, sequence: Sequence) -> None:
+        # Equal tokens may stand for different images.
+        sequence.is_private = self._responses[sequence.id].request.images is not None
         self._scheduler.add(sequence)
 
     def _remove(self, sequence: Sequence) -> None:
         self._scheduler.remove(sequence)
+        self._images.stop(sequence.id)
 
     def _fail_running(self, cause: Exception) -> StepOutputs:
         """End the running requests, whose caches may be half written. The others keep waiting."""
@@ -119,6 +132,7 @@ class Engine(BaseEngine):
         self._responses = {}
         self._scheduler = replace(self._scheduler)
         self._runner.clear()
+        self._images.clear()
 
 
 def _cache_budget(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 from coterie.errors import CoterieError, JobError
 
@@ -84,6 +84,7 @@ class Request:
     generated: tuple[int, ...] = ()  # the tokens that the client has from an interrupted response
     skip_special_tokens: bool = True
     ignore_eos: bool = False
+    images: Any = None  # the `ImageInputs` of a prompt with images
 
     def __post_init__(self) -> None:
         if not self.prompt:

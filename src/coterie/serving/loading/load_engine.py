@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 
+from coterie.config.chat_options import Vision
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import JobError
 from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.image_inputs import vision_of
 from coterie.llm.template_options import Options, bind_options, check_options
 from coterie.machine.torch_modules import base_model
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
-from coterie.serving.loading.language_run import load_run_tokenizer, trained_options
+from coterie.serving.loading.language_run import load_run_tokenizer, locate_base, trained_options
 from coterie.serving.loading.load import TrainedModel, load_trained
 from coterie.serving.loading.source import Source
 from coterie.serving.models.huggingface import TOKENS, can_generate, load_tokenizer, tokenizer_name
@@ -80,3 +82,13 @@ def _own_tokenizer(trained: TrainedModel) -> str:
     raise JobError(
         f"It is not known which tokenizer {source.name} needs. Name it with --use tokenizer=NAME."
     )
+
+
+def find_vision(trained: TrainedModel) -> Vision | None:
+    """Return the source of a model's processor, or None if the model reads only text."""
+    source, config = trained.source, cast(Any, base_model(trained.module)).config
+    if isinstance(source.spec, LanguageModelSpec):
+        vision = Vision(*locate_base(source), source.spec.trust_remote_code)
+    else:
+        vision = Vision(config.name_or_path)
+    return vision_of(config, vision)

@@ -32,7 +32,7 @@ from coterie.serving.loading.load import (
     load_trained,
     with_served_actions,
 )
-from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
+from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.language_model import LanguageModel
@@ -87,6 +87,7 @@ def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageMo
         tokenizer,
         max_tokens=use_spec.max_tokens,
         columns=tuple(use_spec.columns or ()),
+        vision=find_vision(trained),
         applies_template=has_template if use_spec.chat_template is None else use_spec.chat_template,
         as_torch_model=None if is_generator else lambda: _torch_model(trained, use_spec),
     )

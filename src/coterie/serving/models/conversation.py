@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
 
 from coterie.errors import JobError
 from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.image_parts import data_url, read_image
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import ServedModel
 
@@ -16,7 +19,8 @@ class Conversation:
 
     model: LanguageModel
     system: str = ""
-    messages: list[dict[str, str]] = field(default_factory=list)
+    messages: list[dict[str, Any]] = field(default_factory=list)
+    images: list[dict[str, str]] = field(default_factory=list)  # the parts for the next message
 
     @classmethod
     def start(cls, model: ServedModel, system: str) -> Conversation:
@@ -30,10 +34,18 @@ class Conversation:
             raise JobError(obstacle)
         return cls(model, system)
 
+    def attach(self, path: str) -> None:
+        """Read an image that the next message starts with, or raise `JobError`."""
+        part = {"type": "image", "url": data_url(read_image(path, Path()))}
+        self.model.chat_request([{"role": "user", "content": [part]}])  # fails early
+        self.images.append(part)
+
     def ask(self, text: str, sampling: Sampling, max_tokens: int) -> tuple[Request, int]:
         """Add a user's message. Return its request, and how many old messages had to be dropped."""
         system = [{"role": "system", "content": self.system}] if self.system else []
-        messages = [*self.messages, {"role": "user", "content": text}]
+        images, self.images = self.images, []
+        content = [*images, {"type": "text", "text": text}] if images else text
+        messages = [*self.messages, {"role": "user", "content": content}]
         limits = self.model.engine.limits
         max_prompt_tokens = limits.context_tokens - min(max_tokens, limits.context_tokens // 4)
         for start in range(0, len(messages), 2):
@@ -50,4 +62,4 @@ class Conversation:
 
     def clear(self) -> None:
         """Forget everything but the system message."""
-        self.messages = []
+        self.messages, self.images = [], []

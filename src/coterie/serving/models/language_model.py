@@ -6,20 +6,23 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from coterie.config.chat_options import Vision
 from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.llm.chat_template import PLAIN_TEMPLATE, render_prompt
+from coterie.llm.chat_template import PLAIN_TEMPLATE
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.generation.text import token_bytes
 from coterie.llm.generation.whole_model import UnsupportedModel
+from coterie.llm.image_inputs import chat_request
 from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
@@ -53,6 +56,7 @@ class LanguageModel(TextGenerator):
 
     columns: tuple[str, ...] = ()
     applies_template: bool = False  # to the texts that `predict` gets
+    vision: Vision | None = None  # None if the model reads only text
     # Describes the same module as a function from tokens to logits, which can be exported.
     as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
     async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
@@ -124,10 +128,11 @@ class LanguageModel(TextGenerator):
         self,
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] | None = None,
+        folder: Path | None = None,
     ) -> Request:
-        """Return a request for the assistant's next message."""
-        prompt = tuple(render_prompt(self.tokenizer, messages, tools))
-        return Request(prompt, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
+        """Return a request for the assistant's next message. Images may be files in `folder`."""
+        request = chat_request(self.tokenizer, self.vision, messages, tools, folder)
+        return replace(request, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
 
     def text_requests(self, inputs: Arrays) -> list[Request] | None:
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""
@@ -144,7 +149,8 @@ class LanguageModel(TextGenerator):
 
     def respond(self, requests: Sequence[Request]) -> list[str]:
         """Return the responses to greedy requests, even if the engine cannot generate them."""
-        if not (self.needs_generate or self.start_engine()):
+        has_images = any(request.images for request in requests)
+        if has_images or not (self.needs_generate or self.start_engine()):
             return self.generate(requests)
         return [self.continue_tokens(self._padded([each.prompt]))[0] for each in requests]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from coterie.llm.chat_records import Records, read_records
 from coterie.llm.chat_tokens import naming_place
 from coterie.llm.chats import Chat, header_forms, note_fields, parse_prompts
 from coterie.llm.generation.request import Request
+from coterie.llm.image_parts import images_of
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import OUTPUT
 from coterie.serving.outputs.class_predictions import Prediction
@@ -29,6 +31,7 @@ def predict_chats(
     """Return a response to each record, or None if the files hold plain texts or token ids."""
     if not isinstance(model, LanguageModel) or model.columns or not paths:
         return None
+    options = replace(options, vision=model.vision)
     files = [file for path in paths for file in DataSource.of(path).files()]
     contents = [_read(file, options) for file in files]
     if not any(isinstance(c, tuple) and _has_prompts(c[0], options) for c in contents):
@@ -43,7 +46,7 @@ def predict_chats(
             with reading(file), naming_place(place):
                 row = _id_of(record, id_column) | origin
                 for chat, fields in parse_prompts(place, record, options):
-                    rows.append((row, chat, _request(model, chat)))
+                    rows.append((row, chat, _request(model, chat, file.path.parent)))
                     unused |= fields
         unused.pop(field_name(id_column), None)
         warn(file, notes + note_fields("These fields are not part of the prompts", unused))
@@ -100,10 +103,11 @@ def _id_of(record: object, column: str) -> Prediction:
     raise JobError(f"The record has no field `{column}`. Add it, or correct --id.")
 
 
-def _request(model: LanguageModel, chat: Chat) -> Request:
+def _request(model: LanguageModel, chat: Chat, folder: Path) -> Request:
     """Build a greedy request. A model that continues texts also continues a single prompt."""
-    if len(chat.messages) == 1 and not (chat.tools or model.applies_template):
+    needs_template = chat.tools or images_of(chat.messages) or model.applies_template
+    if len(chat.messages) == 1 and not needs_template:
         return model.greedy(model.text_request(chat.messages[0]["content"]))
     if chat.messages:
-        return model.greedy(model.chat_request(chat.messages, chat.tools))
+        return model.greedy(model.chat_request(chat.messages, chat.tools, folder))
     return model.greedy(model.text_request(chat.text))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -36,7 +37,7 @@ from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.extra_column import read_with_column
 from coterie.serving.loading.load import TrainedModel
-from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
+from coterie.serving.loading.load_engine import find_tokenizer, find_vision, is_language_model
 from coterie.serving.loading.open import describe_model, merged_use
 from coterie.serving.models.huggingface import max_tokens
 from coterie.serving.models.model import Arrays
@@ -112,10 +113,13 @@ def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use:
     limits = [max_tokens(trained.module, tokenizer)]
     limits.append(spec.max_length if isinstance(spec, LanguageModelSpec) else DEFAULT_MAX_TOKENS)
     options = getattr(spec, "chat_options", ChatOptions(data_version=1))
+    if not options.has_former_prompts:
+        options = replace(options, vision=find_vision(trained))
     stop_ids = listed_ids(module.generation_config.eos_token_id)
     examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options, stop_ids)
     warn(path, [note.removeprefix(f"{path}: ") for note in notes])
-    loss = mean_loss(trained.module.float(), examples)  # Half precision is slow on most CPUs.
+    # Half precision is slow on most CPUs.
+    loss = mean_loss(trained.module.float(), examples, vision=options.vision)
     if not math.isfinite(loss):
         raise JobError(f"The model's loss on {path} is {loss}. Choose other weights with --step.")
     metrics = {TEST_LOSS: loss, "perplexity": math.exp(min(loss, 700))}

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from numpy.typing import NDArray
@@ -17,8 +18,10 @@ from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
+from coterie.llm.chat_template import Message, Tools, check_messages
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
-from coterie.llm.generation.request import Limits
+from coterie.llm.generation.request import Limits, Request
+from coterie.llm.image_parts import images_of
 from coterie.llm.quantized import check_bits, check_readable, quantization_of
 from coterie.llm.skeleton import empty_model
 from coterie.runs.signature import Signature
@@ -49,6 +52,13 @@ class SplitLanguageModel(LanguageModel):
         if (requests := self.text_requests(inputs)) is None:
             raise JobError(unsupported("serve-split/logits"))
         return self.text_outputs(self.generate(requests))
+
+    def chat_request(
+        self, messages: Sequence[Message], tools: Tools = None, folder: Path | None = None
+    ) -> Request:
+        if images_of(check_messages(messages)):
+            raise JobError(unsupported("serve-split/images"))
+        return super().chat_request(messages, tools)
 
 
 class GenerationService:

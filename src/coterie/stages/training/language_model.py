@@ -14,8 +14,10 @@ import torch
 from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.errors import JobError
 from coterie.llm.chat_examples import Example
 from coterie.llm.packing import count_labels, input_length, pack
 from coterie.llm.size import trained_layout
@@ -38,6 +40,8 @@ class SplitLanguageModel:
     def __init__(self, job: Job) -> None:
         spec = _spec_of(job)
         self.data = LanguageModel(job.name, spec, job.root)
+        if self.data.has_images:
+            raise JobError(unsupported("split/images"))
         self._source = source = ModelSource.of(spec, job.root)
         self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
         self.data.check_tokens(self.size.vocabulary_size)

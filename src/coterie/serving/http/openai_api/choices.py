@@ -10,6 +10,7 @@ import orjson
 from coterie.errors import JobError
 from coterie.llm.chat_template import render_text
 from coterie.llm.generation.request import ContextExceeded, InvalidRequest, Request
+from coterie.llm.image_parts import is_image_part
 from coterie.llm.tool_calls import PROBE_TOOL, CallReader, find_call_format
 from coterie.serving.http.openai_api.completion import Choice
 from coterie.serving.http.openai_api.parameters import ChatParameters, CompletionParameters
@@ -67,7 +68,7 @@ def _chat_request(
 ) -> tuple[Request, CallReader | None]:
     parameters.check()
     tools = parameters.tools if parameters.tool_choice == "auto" else []
-    _check_size([parameters.messages, tools], model)
+    _check_size([[*map(_without_images, parameters.messages)], tools], model)
     try:
         request = model.chat_request(parameters.messages, tools)
     except JobError as error:
@@ -84,6 +85,12 @@ def _chat_request(
     added = model.tokenizer.added_tokens_decoder.values()
     is_special = any(token.special and token.content in markers for token in added)
     return replace(request, skip_special_tokens=not is_special), reader
+
+
+def _without_images(message: dict[str, Any]) -> dict[str, Any]:
+    if not isinstance(parts := message.get("content"), list):
+        return message
+    return {**message, "content": [part for part in parts if not is_image_part(part)]}
 
 
 def _call_reader(parameters: ChatParameters, tokenizer: Any) -> CallReader:
