@@ -36,7 +36,7 @@ MOVED = {
     ("runs", "runs.log"): ("audit event_log event_text events plan_text process_logs"),
     ("serving", "data.pretrained"): "adapter_folder",
     ("serving", "llm"): "generation",
-    ("serving", "serving.exports"): "export export_folder export_split",
+    ("serving", "serving.exports"): "export export_folder",
     ("serving", "serving.inputs"): (
         "choose_preprocessing extra_column input_forms longest_input made_up_inputs preprocessing"
         " raw_tables"
@@ -58,6 +58,8 @@ MOVED = {
 }
 RENAMED = {
     "agents.process": "launch.agent_process",
+    "serving.export_split": "serving.exports.export_language_model",
+    "serving.exports.export_split": "serving.exports.export_language_model",
     "serving.generation.load": "serving.loading.load_engine",
     "serving.stages.generation_stage": "stages.generation.stage",
     "serving.stages.generation_wire": "stages.generation.wire",

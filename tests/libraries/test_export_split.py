@@ -20,8 +20,8 @@ from coterie.launch.split_choice import is_split
 from coterie.llm.model import adapter_weights, load_base, with_adapter
 from coterie.model_split import Shard
 from coterie.runs.checkpoints import checkpoint
-from coterie.serving.exports import export_split
 from coterie.serving.loading import language_run
+from coterie.serving.loading.load import say_once
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.training.sharded_state import ShardedState
 from tests.libraries.test_export_adapter import export
@@ -84,7 +84,7 @@ def test_a_quantised_run_keeps_the_base_that_it_was_trained_on(architecture, bit
     assert export("split", "--out", "whole", "--merge").exit_code == 0
     for model in (loaded, load("whole")):
         torch.testing.assert_close(model(TOKENS[:1]).logits, expected, rtol=0, atol=1e-4)
-    export_split.say_once.cache_clear()
+    say_once.cache_clear()
     assert f"in {bits} bits" in export("split", "--out", "adapter").output
 
 

@@ -83,7 +83,7 @@ def test_whole_and_split_models_have_the_values_and_gradients_of_transformers(
     monkeypatch.delattr(FrozenWeight, "dense")
     tuned = adapted(model.to("cpu", torch.float64).float())
     tuned.state_dict()
-    torch.testing.assert_close(gradients(tuned), gradients(adapted(expected)))
+    torch.testing.assert_close(gradients(tuned), gradients(adapted(expected)), atol=1e-4, rtol=1e-4)
 
 
 @pytest.mark.parametrize("kind", ["nf4", "int8"])

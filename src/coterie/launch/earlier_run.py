@@ -55,15 +55,10 @@ def merged_model(source: Source) -> Path:
 
 
 def _export(source: Source, folder: Path) -> None:
-    from coterie.serving.exports.export_folder import export_folder
-    from coterie.serving.exports.export_split import export_split, is_split_run
-    from coterie.serving.loading.load import load_trained
+    from coterie.serving.exports.export_language_model import export_language_model
 
     has_adapter = getattr(source.spec, "lora", None) is not None
-    if is_split_run(source):
-        export_split(source, "best", folder, None, merge=has_adapter)
-    else:
-        export_folder(load_trained(source, device="cpu"), folder, None, merge=has_adapter)
+    export_language_model(source, "best", folder, merge=has_adapter)
 
 
 def _digest(folder: Path) -> str:

@@ -75,10 +75,11 @@ def check_bits(name: str, found: Quantization | None, bits: int | None) -> None:
 def check_trainable(name: str, found: Quantization, trains_all: bool) -> None:
     """Raise JobError unless a run can train all weights of a checkpoint, or an adapter on it."""
     if trains_all:
+        conversion = f" This command writes one: coterie export {name} --to huggingface"
         raise JobError(
             f"{name} is quantized with {found.method}, and quantized weights cannot be trained. "
-            "Train a LoRA adapter by removing --full or `task.lora: null`, or choose the original "
-            "model."
+            "Train a LoRA adapter by removing --full or `task.lora: null`, or start from a model "
+            f"in floating point.{conversion if found.is_readable else ''}"
         )
     if not found.is_readable and (problem := _training_problem(found)):
         raise JobError(

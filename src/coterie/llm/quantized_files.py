@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -64,13 +65,11 @@ class PackedWeight:
         has_pairs = self.quantization.method == FP8 and dtype == torch.int8
         return (*shape[:-1], 2 * shape[-1]) if has_pairs else shape
 
-    def info(self, index: Mapping[str, TensorInfo], read: Read) -> TensorInfo:
-        """Return the shape, and the narrowest floating-point type that holds the values exactly."""
+    def exact_dtype(self, read: Read) -> torch.dtype:
+        """Return the narrowest floating-point type that holds the values exactly."""
         if "state" in self.parts:
-            state = json.loads(read(self.parts["state"]).numpy().tobytes())
-            return TensorInfo(getattr(torch, state["dtype"]), tuple(state["shape"]))
-        is_narrow = self.quantization.method == MXFP4
-        return TensorInfo(torch.bfloat16 if is_narrow else torch.float32, self.shape(index, 0))
+            return getattr(torch, _state(read(self.parts["state"]))["dtype"])  # type: ignore[no-any-return]
+        return torch.bfloat16 if self.quantization.method == MXFP4 else torch.float32
 
     def read(self, read: Read) -> FrozenWeight:
         """Return the weight. Raise ValueError if its tensors do not fit each other."""
@@ -158,8 +157,12 @@ def _pairs(values: Tensor) -> Tensor:
     return torch.cartesian_prod(values.float(), values.float())
 
 
+def _state(stored: Tensor) -> Any:
+    return json.loads(stored.numpy().tobytes())
+
+
 def _four_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
-    state = json.loads(parts["state"].numpy().tobytes())
+    state = _state(parts["state"])
     (height, width), scales = state["shape"], parts["scales"]
     if "nested_blocksize" in state:  # Double quantization stores the scales in 8 bits.
         outer = parts["outer_scales"].repeat_interleave(state["nested_blocksize"])[: len(scales)]

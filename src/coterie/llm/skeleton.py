@@ -30,6 +30,13 @@ def empty_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     return model
 
 
+def weightless_model(source: ModelSource) -> Any:
+    """Return a model on the CPU whose weights take no memory, to which an adapter can be added."""
+    model = empty_model(source)
+    replace_tensors(model, lambda tensor: placeholder(tensor, torch.device("cpu")))
+    return model
+
+
 def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
     """Return a causal language model with random weights, in evaluation mode."""
     import transformers

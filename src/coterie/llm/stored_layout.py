@@ -11,6 +11,7 @@ import copy
 import functools
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -50,10 +51,10 @@ class StoredGroup:
         A quantized weight is returned as a `FrozenWeight` in float32.
         """
         if not self.packed:
-            return self._convert(model, read)
+            return self.convert(model, read)
         source = model.config.name_or_path
         try:
-            found = self._convert(model, lambda name: self.read_member(model, read, name))
+            found = self.convert(model, lambda name: self.read_member(model, read, name))
         except (RuntimeError, ValueError, KeyError) as error:
             reason = f"the quantized {self.target} cannot be read ({quoted(error):.200})"
             raise contradiction(source, reason) from error
@@ -85,9 +86,38 @@ class StoredGroup:
             width = _tensor(model, self.target).shape[::order][-1]
             return torch.empty(self.packed[name].shape(index, width)[::order], device="meta")
 
-        return self._convert(model, empty)
+        return self.convert(model, empty)
 
-    def _convert(self, model: Any, read: Callable[[str], Tensor]) -> dict[str, Tensor]:
+    def unconvert(
+        self, model: Any, converted: Mapping[str, Tensor], members: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """Return float32 members, shaped like `members`, that `convert` turns into `converted`.
+
+        Converting the positions of the values shows where each one comes from.
+        """
+        sizes = [each.numel() for each in members.values()]
+
+        def split(flat: Tensor) -> dict[str, Tensor]:
+            parts = zip(members.items(), flat[1:].split(sizes), strict=True)  # 0 is for padding
+            return {name: part.view(like.shape) for (name, like), part in parts}
+
+        values = torch.cat([torch.zeros(1), *(each.flatten().float() for each in members.values())])
+        dtype = torch.int32 if len(values) < 1 << 31 else torch.int64
+        with suppress(RuntimeError, IndexError):  # A conversion that computes has no positions.
+            origins = self.convert(model, split(torch.arange(len(values), dtype=dtype)).__getitem__)
+            for name in converted:
+                values[origins.pop(name)] = converted[name].float()
+            found = self.convert(model, split(values).__getitem__)
+            if all(torch.equal(found[name], each.float()) for name, each in converted.items()):
+                return split(values)
+        raise JobError(
+            f"The weight {self.target} cannot be written in the layout of the base model's files. "
+            "On a machine that can hold the model, open the run with coterie.load and call "
+            "save_pretrained."
+        )
+
+    def convert(self, model: Any, read: Callable[[str], Tensor]) -> dict[str, Tensor]:
+        """Return the model's tensors for members in floating point."""
         if self.converter is None:
             return {self.target: read(next(iter(self.members)))}
         converter = copy.deepcopy(self.converter)

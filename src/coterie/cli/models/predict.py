@@ -239,8 +239,11 @@ def _export_folder(
 ) -> tuple[dict[str, Any], list[str]]:
     """Write a folder for `from_pretrained`, and return the report as JSON data and as lines."""
     from coterie.serving.exports.export_folder import export_folder
-    from coterie.serving.exports.export_split import export_split, is_split_run
-    from coterie.serving.loading.language_run import locate_base
+    from coterie.serving.exports.export_language_model import (
+        base_location,
+        export_language_model,
+        is_language_export,
+    )
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source as ModelSource
 
@@ -249,10 +252,9 @@ def _export_folder(
     folder = out or Path(f"{found.name}-{'merged' if merge else 'huggingface'}")
     replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
     tokenizer = options.use_keys.get("tokenizer")
-    if is_split_run(found) and not options.model:
-        base = Path(locate_base(found)[0])
-        check_outputs(replaced, [found.path, *base.glob("*")])
-        opener = export_split(found, options.step, folder, tokenizer, merge=merge)
+    if not options.model and is_language_export(found, merge):
+        check_outputs(replaced, [found.path, *base_location(found).glob("*")])
+        opener = export_language_model(found, options.step, folder, tokenizer, merge=merge)
     else:
         with recording_reads() as read:
             trained = load_trained(found, options.step, device="cpu", model=options.model or None)

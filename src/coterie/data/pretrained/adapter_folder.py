@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +21,17 @@ from coterie.data.pretrained.model_files import (
     download,
 )
 from coterie.data.pretrained.received_models import received_model
-from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError, quoted
 
+PEFT_PREFIX = "base_model.model."
 TASK_TYPES = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM")  # Other tasks replace the base model's head.
 
 
-def load_adapter_folder(folder: Path) -> nn.Module:
-    """Load an adapter on top of its base model, in evaluation mode and without unpickling."""
+def load_adapter_folder(folder: Path, load_base: Callable[[Path, Any], nn.Module]) -> nn.Module:
+    """Load an adapter on top of its base model, in evaluation mode and without unpickling.
+
+    `load_base` receives the folder of the base model, and its `dtype` or "auto".
+    """
     require_package("peft", f"the adapter {folder}")
     if (task := _read_config(folder).get("task_type")) not in TASK_TYPES:
         raise JobError(
@@ -35,10 +39,21 @@ def load_adapter_folder(folder: Path) -> nn.Module:
             "can be opened. Use the run that trained it, or merge it into its base model."
         )
     # Whole layers that were trained would be rounded to the precision of the base model.
-    dtype = "auto" if all("lora_" in name for name in _stored_shapes(folder)) else torch.float32
-    base = load_model(base_folder(folder), dtype=dtype)
+    dtype = "auto" if has_only_lora_weights(folder) else torch.float32
+    base = load_base(base_folder(folder), dtype)
     _check_vocabulary(base, folder)
     return apply_adapter(base, folder)
+
+
+def has_only_lora_weights(folder: Path) -> bool:
+    """Return whether an adapter replaces no weight of its base model."""
+    return all("lora_" in name for name in _stored_shapes(folder))
+
+
+def adapted_layers(folder: Path) -> set[str]:
+    """Return the base model's names for the layers that have LoRA weights in an adapter."""
+    layers = (name.partition(".lora_")[0] for name in _stored_shapes(folder) if ".lora_" in name)
+    return {name.removeprefix(PEFT_PREFIX).replace(".base_layer", "") for name in layers}
 
 
 def _check_vocabulary(base: Any, folder: Path) -> None:
@@ -48,7 +63,7 @@ def _check_vocabulary(base: Any, folder: Path) -> None:
     for name, layer in base.named_modules():
         if not isinstance(layer, nn.Embedding) or layer.num_embeddings != num_tokens:
             continue
-        prefix = f"base_model.model.{name}"
+        prefix = PEFT_PREFIX + name
         shape = shapes.get(f"{prefix}.weight") or shapes.get(f"{prefix}.base_layer.weight")
         if shape and shape[0] != num_tokens and shape[1:] == [layer.embedding_dim]:
             raise JobError(
@@ -66,6 +81,7 @@ def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     try:
         # PEFT calls functions of transformers that are deprecated, which users cannot change.
         with warnings.catch_warnings(action="ignore", category=FutureWarning):
+            warnings.filterwarnings("ignore", ".*_pattern keys")  # PEFT adds them for experts
             module: nn.Module = peft.PeftModel.from_pretrained(
                 base, str(folder), torch_device="cpu"
             )

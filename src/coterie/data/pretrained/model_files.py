@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Collection
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
@@ -122,6 +122,13 @@ def cached_snapshot(name: str, revision: str | None) -> Path | None:
     return config and config.parent
 
 
+def hub_origin(folder: Path) -> tuple[str, str] | None:
+    """Return the Hub ID and the commit of a folder in the Hub cache, or None for another folder."""
+    name = folder.parent.parent.name.removeprefix("models--").replace("--", "/")
+    snapshot = cached_snapshot(name, folder.name)
+    return (name, folder.name) if snapshot and snapshot.samefile(folder) else None
+
+
 def download_file(name: str, revision: str | None, file: str) -> Path:
     """Return a model's file in the Hub cache, downloading it if necessary."""
     require_package("transformers", f"the model {name}")
@@ -148,6 +155,22 @@ def download_snapshot(name: str, revision: str | None, with_weights: bool) -> Pa
         return _download(name, revision, with_weights)
     except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
         return cached_snapshot(name, revision)
+
+
+def download_companions(
+    name: str, revision: str | None, patterns: Collection[str]
+) -> tuple[Path, bool]:
+    """Download a model's small files. Return its folder, and whether the cache has all of them."""
+    from huggingface_hub import HfApi
+
+    folder = download_file(name, revision, CONFIG_FILE).parent
+    try:
+        for file in HfApi().list_repo_files(name, revision=revision):
+            if any(PurePosixPath("/", file).match(f"/{pattern}") for pattern in patterns):
+                download_file(name, revision, file)
+    except Exception:  # The Hub's HTTP library, and so its errors, differ between versions.
+        return folder, False
+    return folder, True
 
 
 def _download(name: str, revision: str | None, with_weights: bool) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -14,10 +14,19 @@ import torch
 
 from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.data.pretrained.loading import without_progress_bars
-from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, cached_file
+from coterie.data.pretrained.model_files import (
+    ADAPTER_FILE,
+    CONFIG_FILE,
+    INDEX_FILE,
+    SINGLE_FILE,
+    TEMPLATES,
+    cached_file,
+    indexed_files,
+    is_model_folder,
+)
 from coterie.data.pretrained.whole_model import read_model
 from coterie.errors import JobError, quoted
-from coterie.llm.chat_template import end_token_ids
+from coterie.llm.export.base_files import with_stop_tokens
 from coterie.llm.export.merge import (
     is_adapted,
 )
@@ -27,6 +36,16 @@ from coterie.machine.torch_modules import base_model
 TOKENIZER_FILES = (
     *("tokenizer_config.json", "tokenizer.json", "tokenizer.model", "vocab.json", "merges.txt"),
     *("special_tokens_map.json", "added_tokens.json"),
+)
+TEMPLATE_FILES = ("chat_template.jinja", "chat_template.json", f"{TEMPLATES}/*.jinja")
+# Whichever of these lie in a folder take effect when its model is opened.
+MODEL_FILES = (
+    *(SINGLE_FILE, INDEX_FILE, "model-*-of-*.safetensors"),
+    *("generation_config.json", "*processor_config.json", "modules.json"),
+)
+BOTH_KINDS = (
+    "{folder} holds both a model and an adapter. Move the adapter_* files into a folder of their "
+    "own, and export that folder."
 )
 
 
@@ -51,15 +70,26 @@ def opening_call(module: Any, folder: Path) -> str:
 
 
 def _move_files(partial: Path, folder: Path) -> None:
-    """Move an export into place. The files of an earlier tokenizer would change the new one."""
-    if (partial / "tokenizer_config.json").is_file():
-        for name in (*TOKENIZER_FILES, "chat_template.jinja"):
-            if not (partial / name).exists():
-                (folder / name).unlink(missing_ok=True)
+    """Move an export into place, and remove the files of an earlier one that would change it."""
+    stale = [*MODEL_FILES, *(TOKENIZER_FILES + TEMPLATE_FILES) * _has_tokenizer(partial)]
+    earlier = [
+        path for pattern in stale for path in folder.glob(pattern) if is_model_folder(folder)
+    ]
+    if (folder / INDEX_FILE).is_file():
+        with suppress(JobError):
+            shards = indexed_files(folder / INDEX_FILE)
+            earlier += [path for path in folder.glob("*.safetensors") if path.name in shards]
+    for path in earlier:
+        if not (partial / path.relative_to(folder)).exists():
+            path.unlink(missing_ok=True)
     for file in [path for path in partial.rglob("*") if path.is_file()]:
         target = folder / file.relative_to(partial)
         target.parent.mkdir(parents=True, exist_ok=True)
         file.replace(target)
+
+
+def _has_tokenizer(folder: Path) -> bool:
+    return (folder / "tokenizer_config.json").is_file()
 
 
 def _base_revision(module: Any) -> str | None:
@@ -76,9 +106,7 @@ def check_same_kind(folder: Path, is_adapter: bool) -> None:
 
 def stop_at_end_of_turn(config: Any, tokenizer: Any) -> None:
     """Add the token that ends the trained responses, at which a base model does not stop."""
-    known = [config.eos_token_id] if isinstance(config.eos_token_id, int) else config.eos_token_id
-    if added := sorted(end_token_ids(tokenizer).difference(known or ())):
-        config.eos_token_id = [*(known or ()), *added]
+    config.eos_token_id = with_stop_tokens(config.eos_token_id, tokenizer) or config.eos_token_id
 
 
 def _reopen(module: Any, folder: str) -> Any:

@@ -13,6 +13,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
 from coterie.llm.export.folder import (
+    BOTH_KINDS,
     check_reopened,
     check_same_kind,
     copy_tokenizer_files,
@@ -25,10 +26,9 @@ from coterie.llm.export.merge import (
     merge_adapter,
 )
 from coterie.machine.torch_internals import uncompiled
-from coterie.serving.loading.language_run import load_run_tokenizer, locate_base
+from coterie.serving.loading.language_run import load_run_tokenizer
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer, is_language_model
-from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.sentence_embeddings import sentence_files
 from coterie.serving.outputs.predictions import writing
@@ -52,17 +52,13 @@ def export_folder(
             f"{type(module).__name__} is not a transformers or peft model. Export it with --to "
             "safetensors."
         )
+    if not is_adapted(module) and (trained.source.path / ADAPTER_FILE).is_file():
+        raise JobError(BOTH_KINDS.format(folder=trained.source.path))
     check_same_kind(folder, is_adapter=is_adapted(module) and not merge)
-    if merge and not is_adapted(module) and (trained.source.path / ADAPTER_FILE).is_file():
-        raise JobError(
-            f"{trained.source.path} holds both a model and an adapter. Move the adapter_* files "
-            "into a folder of their own, and export that folder with --merge."
-        )
     if merge:
         module = merge_adapter(module)
-    if isinstance(trained.source.spec, LanguageModelSpec) and not is_adapted(module):
-        stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
-    elif merge and is_language_model(module):
+    is_tuned = merge or isinstance(trained.source.spec, LanguageModelSpec)
+    if is_tuned and not is_adapted(module) and is_language_model(module):
         with suppress(JobError):  # A model can be exported without a tokenizer.
             stop_at_end_of_turn(module.generation_config, find_tokenizer(trained, tokenizer))
     with writing(folder), partial_folder(folder) as partial:
@@ -93,7 +89,7 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         huggingface.load_tokenizer(named, source.root).save_pretrained(folder)
         return
     if isinstance(source.spec, LanguageModelSpec):
-        save_run_tokenizer(source, Path(folder))
+        load_run_tokenizer(source).save_pretrained(folder)
         return
     reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
     has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may
@@ -102,9 +98,3 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
         with suppress(JobError):
             huggingface.load_tokenizer(name, source.root).save_pretrained(folder)
             copy_tokenizer_files(name, None, Path(folder))
-
-
-def save_run_tokenizer(source: Source, folder: Path) -> None:
-    """Save the tokenizer of a run that has fine-tuned a language model."""
-    load_run_tokenizer(source).save_pretrained(str(folder))
-    copy_tokenizer_files(*locate_base(source), folder)

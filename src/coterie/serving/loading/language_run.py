@@ -20,6 +20,8 @@ from coterie.llm.model import (
     quantized_bits,
     with_adapter,
 )
+from coterie.llm.quantized_files import packed_weights
+from coterie.llm.stored_layout import stored_quantization
 from coterie.llm.template_options import Options, bind_options
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
@@ -37,23 +39,28 @@ def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Mo
             weight.data = rounded(weight.data, bits)
         with fork_random_state():
             model = with_adapter(model, spec.lora, locate_base(source)[1])
-    check_trained(source, model, weights)
-    model.load_state_dict(weights, strict=False)
+    names = check_trained(source, model, weights)
+    model.load_state_dict({name: weights[name] for name in names}, strict=False)
     return model.eval()
 
 
-def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) -> None:
-    """Raise CheckpointError unless the names and shapes of a run's weights fit its model."""
+def check_trained(source: Source, model: nn.Module, weights: Mapping[str, Any]) -> list[str]:
+    """Return the names of a run's trained weights, or raise CheckpointError if they do not fit."""
     if spec_and_root(source)[0].lora is not None:
         expected = adapter_weights(model)
     else:  # A split run stores no buffers or frozen weights, and stores tied weights once.
         parameters, state = adapter_weights(model), model.state_dict()
         expected = {name: state[name] for name in state if name in parameters or name in weights}
+        # Before 0.8, a run of all weights has also stored the matrices that bitsandbytes froze.
+        for name, packed in packed_weights(weights, stored_quantization(model)).items():
+            expected.pop(name, None)
+            weights = {n: each for n, each in weights.items() if n not in packed.parts.values()}
     if difference := find_difference(expected, weights):
         raise CheckpointError(
             f"{difference}. Restore `task.model` and `task.lora` in {source.path / 'job.yaml'} to "
             "the values with which the run was trained."
         )
+    return [*weights]
 
 
 def load_run_tokenizer(source: Source) -> Any:

@@ -29,8 +29,6 @@ from coterie.config.task_specs import (
 )
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
-from coterie.data.pretrained.adapter_folder import load_adapter_folder
-from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.torch_internals import COMPILED_PREFIX
@@ -39,9 +37,9 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving.loading.language_run import build_language_model
+from coterie.serving.loading.pretrained import load_adapter, load_pretrained
 from coterie.serving.loading.source import Source
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
-from coterie.serving.models.sentence_embeddings import has_pooling
 from coterie.tasks.building.kinds import model_source, reinforcement_task
 from coterie.tasks.building.references import instantiate
 from coterie.tasks.building.table_task import build_model
@@ -222,7 +220,7 @@ def load_trained(
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
-        module = _move(_load_pretrained(source), device)
+        module = _move(_load_pretrained(source, device), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
@@ -246,11 +244,10 @@ def load_trained(
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 
 
-def _load_pretrained(source: Source) -> Any:
+def _load_pretrained(source: Source, device: str | None) -> Any:
     if source.is_adapter:
-        return load_adapter_folder(source.path)
-    # Some embedding models still name the architecture with which they were pretrained.
-    return load_model(source.path, needs_head=not has_pooling(source.path))
+        return load_adapter(source.path)
+    return load_pretrained(source.path, is_on_cpu=str(device or best_device()) == "cpu")
 
 
 def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:

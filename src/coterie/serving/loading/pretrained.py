@@ -1,0 +1,78 @@
+"""Loads the folder of a Hugging Face model or adapter."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.adapter_folder import adapted_layers, load_adapter_folder
+from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
+from coterie.data.pretrained.weights import ModelSource
+from coterie.data.pretrained.whole_model import load_model
+from coterie.errors import JobError
+from coterie.llm.description import TEXT_CLASS, model_class
+from coterie.llm.quantized import quantization_of
+from coterie.llm.quantized_model import can_load_compactly, load_quantized
+from coterie.llm.skeleton import empty_model
+from coterie.serving.models.sentence_embeddings import has_pooling
+
+
+def load_pretrained(folder: Path, is_on_cpu: bool) -> Any:
+    """Load a whole model. On a GPU, the kernels of its own format run a quantized one."""
+    if is_on_cpu and (source := _compact_source(folder)):
+        return load_quantized(source, torch.float32).eval()
+    # Some embedding models still name the architecture with which they were pretrained.
+    return load_model(folder, needs_head=not has_pooling(folder))
+
+
+def load_adapter(folder: Path, *, is_compact: bool = True) -> Any:
+    """Load an adapter on the class of its base model that it was trained on."""
+
+    def load_base(base: Path, dtype: Any) -> Any:
+        is_wrapper = model_class(load_config(base)) != TEXT_CLASS
+        named = language_source(base) if is_wrapper else None
+        version = fitting_version(folder, named) if named else None
+        if source := _compact_source(base):
+            source = replace(source, model_version=version)
+            is_plain = is_compact and dtype == "auto"  # Frozen weights cannot be loaded into.
+            return load_quantized(source, torch.float32, is_compact=is_plain)
+        return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype)
+
+    return load_adapter_folder(folder, load_base)
+
+
+def language_source(folder: Path) -> ModelSource | None:
+    """Describe a folder's model if the class that it names generates text, or else return None."""
+    try:
+        config = load_config(folder)
+        spec = LanguageModelSpec(model=str(folder.resolve()), train="-")
+        source = ModelSource.without_weights(spec, ".").with_weights(weight_files(folder))
+        is_named = type(empty_model(source)).__name__ in (config.architectures or ())
+    except JobError:
+        return None
+    return source if is_named and not config.is_encoder_decoder else None
+
+
+def fitting_version(adapter: Path, base: ModelSource) -> int | None:
+    """Return 1 if an adapter fits only the text-only class, which releases before 0.8 trained."""
+    layers = adapted_layers(adapter)
+    for version in (None, 1):
+        try:
+            model = empty_model(replace(base, model_version=version))
+        except JobError:
+            break
+        if layers <= {name for name, _ in model.named_modules()}:
+            return version
+    return None
+
+
+def _compact_source(folder: Path) -> ModelSource | None:
+    if (folder / ADAPTER_FILE).is_file() or not quantization_of(load_config(folder).to_dict()):
+        return None
+    source = language_source(folder)
+    return source if source and can_load_compactly(source) else None
