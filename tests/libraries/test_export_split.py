@@ -17,7 +17,8 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.launch.split_choice import is_split
-from coterie.llm.model import adapter_weights, load_base, with_adapter
+from coterie.llm.lora_targets import with_adapter
+from coterie.llm.model import adapter_weights, load_base
 from coterie.model_split import Shard
 from coterie.runs.checkpoints import checkpoint
 from coterie.serving.loading import language_run
@@ -37,7 +38,7 @@ load = transformers.AutoModelForCausalLM.from_pretrained
 def write_run(architecture: str, lora: Any, bits: int | None = None) -> torch.Tensor:
     """Write a run with randomly changed weights in three shards, and return its logits."""
     tiny(architecture).bfloat16().save_pretrained("base")
-    task = spec(lora=lora, bits=bits)
+    task = spec(lora=lora, bits=bits).as_stored()
     model = with_adapter(load_base(task, "."), task.lora) if lora else load_base(task, ".")
     RUN.mkdir(parents=True)
     job = {"name": "split", "optimizer": "torch.optim:SGD", "batch": 1, "until": {"steps": 1}}
@@ -74,7 +75,7 @@ def test_every_export_gives_the_outputs_of_the_run(architecture, lora, monkeypat
 def test_a_quantised_run_keeps_the_base_that_it_was_trained_on(architecture, bits):
     pytest.importorskip("bitsandbytes")
     write_run(architecture, 2, bits)
-    loaded, task = coterie.load(RUN), spec(lora=2)
+    loaded, task = coterie.load(RUN), spec(lora=2).as_stored()
     source, whole = ModelSource.of(task, "."), Shard(0, loaded.config.num_hidden_layers, True)
     shard = build_shard(source, whole, open_weights(source), ShardOptions(bits, task.lora))
     for name, weight in shard.trained_parameters().items():

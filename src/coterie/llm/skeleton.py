@@ -62,6 +62,8 @@ def new_model(source: ModelSource, dtype: torch.dtype = torch.float32) -> Any:
             f"{source.name} cannot be built as a causal language model ({quoted(error):.200}). "
             "Choose a model that generates text."
         ) from error
+    # A text-only class keeps just its part of the configuration, which has no name.
+    model.name_or_path = model.config.name_or_path = source.name
     check_text_model(model, source.name)
     freeze_encoders(model, source.model_version)
     return model.eval()

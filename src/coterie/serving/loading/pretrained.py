@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.adapter_folder import adapted_layers, load_adapter_folder
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
@@ -50,8 +49,8 @@ def language_source(folder: Path) -> ModelSource | None:
     """Describe a folder's model if the class that it names generates text, or else return None."""
     try:
         config = load_config(folder)
-        spec = LanguageModelSpec(model=str(folder.resolve()), train="-")
-        source = ModelSource.without_weights(spec, ".").with_weights(weight_files(folder))
+        source = ModelSource(str(folder.resolve()), config=config.to_dict())
+        source = source.with_weights(weight_files(folder))
         is_named = type(empty_model(source)).__name__ in (config.architectures or ())
     except JobError:
         return None
