@@ -259,7 +259,7 @@ def test_an_adapter_beside_its_model_is_merged_as_the_error_advises():
     shutil.copytree("base", "both")
     shutil.copytree("tuned", "both", dirs_exist_ok=True)
     with pytest.raises(JobError, match="into a folder of their own"):
-        command("export", "both", "--to=huggingface", "--merge")
+        command("export", "both", "--to=huggingface")
     command("export", "tuned", "--to=huggingface", "--merge")
     load("tuned-merged", expected)
 
