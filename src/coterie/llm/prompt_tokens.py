@@ -22,6 +22,7 @@ from coterie.llm.chat_template import encode
 
 # Some tokenizers add a space at the start of a text, so a response is tokenized after one of these.
 ANCHORS = ("", "\n", "0", "\x00")
+SEAM_CHARS = 32  # of a prompt, after which the decoded response is checked
 
 
 class Tokens(NamedTuple):
@@ -85,11 +86,13 @@ class Labeller:
         assert self._endings is not None
         (body, stop_ids), prompt_ids = self._endings.split(response), self._encode(prompt)
         decode = partial(self._tokenizer.decode, clean_up_tokenization_spaces=False)
-        expected = decode(self._encode(prompt + body))
+        seam = prompt[-SEAM_CHARS:]
+        expected = decode(self._encode(seam + body))
         for anchor in ANCHORS:
-            anchor_ids, ids = self._encode(anchor), self._encode(anchor + body)
-            ids = [*prompt_ids, *ids[num_shared(anchor_ids, ids) :]]
-            if decode(ids) == expected:
+            ids = self._encode(anchor + body)
+            ids = ids[num_shared(self._encode(anchor), ids) :]
+            if decode([*self._encode(seam), *ids]) == expected:
+                ids = [*prompt_ids, *ids]
                 is_label = np.arange(len(ids) + len(stop_ids)) >= len(prompt_ids)
                 return Tokens(np.array([*ids, *stop_ids], np.int32), is_label)
         raise JobError(

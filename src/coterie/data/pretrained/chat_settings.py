@@ -51,10 +51,13 @@ def _read(source: str, revision: str | None, file: str) -> dict[str, Any] | None
 
 
 def _download(name: str, revision: str | None, file: str) -> Path | None:
-    from huggingface_hub import hf_hub_download
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
     from huggingface_hub.errors import EntryNotFoundError
 
     with pretrained_errors(name):
+        # The cache also remembers absent files, so a stored run opens without the network.
+        if (cached := try_to_load_from_cache(name, file, revision=revision)) is not None:
+            return Path(cached) if isinstance(cached, str) else None
         try:
             return Path(hf_hub_download(name, file, revision=revision))
         except EntryNotFoundError:
