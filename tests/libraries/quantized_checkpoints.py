@@ -86,6 +86,9 @@ def named_class(folder):
 def dequantized(folder):
     """Return the float32 model with the values that transformers reads from a checkpoint."""
     model = named_class(folder).from_pretrained(folder, dtype=torch.float32, device_map="cpu")
+    # The layers compute with unrounded values, but `dequantize` would round them to this type.
+    for state in filter(None, (getattr(each, "quant_state", None) for each in model.parameters())):
+        state.dtype = torch.float32
     is_packed = any(
         not each.is_floating_point() or each.itemsize < 4 for each in model.parameters()
     )

@@ -103,7 +103,8 @@ def test_blocks_of_four_bits_run_on_into_the_next_row(shape):
     codes, state = functional.quantize_4bit(values, quant_type="nf4", compress_statistics=True)
     parts = {f"a.weight.{name}": each for name, each in state.as_dict(packed=True).items()}
     found = read({"a.weight": codes, **parts}, "bitsandbytes")
-    assert torch.equal(found, functional.dequantize_4bit(codes, state).float())
+    state.dtype = torch.float32
+    assert torch.equal(found, functional.dequantize_4bit(codes, state))
 
 
 def test_the_last_blocks_in_fp8_may_be_partial():

@@ -6,7 +6,6 @@ import json
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -65,10 +64,9 @@ class PackedWeight:
         has_pairs = self.quantization.method == FP8 and dtype == torch.int8
         return (*shape[:-1], 2 * shape[-1]) if has_pairs else shape
 
-    def exact_dtype(self, read: Read) -> torch.dtype:
-        """Return the narrowest floating-point type that holds the values exactly."""
-        if "state" in self.parts:
-            return getattr(torch, _state(read(self.parts["state"]))["dtype"])  # type: ignore[no-any-return]
+    @property
+    def exact_dtype(self) -> torch.dtype:
+        """The narrowest floating-point type that holds the values exactly."""
         return torch.bfloat16 if self.quantization.method == MXFP4 else torch.float32
 
     def read(self, read: Read) -> FrozenWeight:
@@ -128,10 +126,7 @@ def _blocks(codes: Tensor, scales: Tensor, block: Collection[int] | None) -> Fro
     shape = (*codes.shape[:-1], codes.shape[-1] * table.shape[1])
     size = _block_size(shape[-2:], grid, block)
     grids = scales.reshape(-1, *grid).expand(len(stack), *grid)
-    matrices = [
-        ScaledCodes(each, table, own, size, torch.float32)
-        for each, own in zip(stack, grids, strict=True)
-    ]
+    matrices = [ScaledCodes(each, table, own, size) for each, own in zip(stack, grids, strict=True)]
     return fusible(matrices, shape)
 
 
@@ -157,12 +152,8 @@ def _pairs(values: Tensor) -> Tensor:
     return torch.cartesian_prod(values.float(), values.float())
 
 
-def _state(stored: Tensor) -> Any:
-    return json.loads(stored.numpy().tobytes())
-
-
 def _four_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
-    state = _state(parts["state"])
+    state = json.loads(parts["state"].numpy().tobytes())
     (height, width), scales = state["shape"], parts["scales"]
     if "nested_blocksize" in state:  # Double quantization stores the scales in 8 bits.
         outer = parts["outer_scales"].repeat_interleave(state["nested_blocksize"])[: len(scales)]
@@ -175,7 +166,7 @@ def _four_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
         codes = torch.stack([codes >> 4, codes & 15], 1).flatten()[: height * width]
         table = table[:, 1:].contiguous()
     codes, scales = codes.view(height, width // table.shape[1]), scales.view(height, width // size)
-    return ScaledCodes(codes, table, scales, (1, size), getattr(torch, state["dtype"]))
+    return ScaledCodes(codes, table, scales, (1, size))
 
 
 def _eight_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
@@ -184,4 +175,4 @@ def _eight_bits(parts: Mapping[str, Tensor]) -> ScaledCodes:
         raise ValueError("it is stored in an unknown layout of bitsandbytes")
     table = torch.arange(256, dtype=torch.uint8).view(torch.int8).float()[:, None]
     scales, block = parts["scales"].view(len(codes), 1), (1, codes.shape[1])
-    return ScaledCodes(codes.view(torch.uint8), table, scales, block, torch.float32, 1 / 127)
+    return ScaledCodes(codes.view(torch.uint8), table, scales, block, 1 / 127)

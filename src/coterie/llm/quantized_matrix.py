@@ -20,7 +20,6 @@ class ScaledCodes:
     table: Tensor  # (256, values of a byte) in float32
     scales: Tensor  # (blocks down, blocks across); the last block of each side may be partial
     block: tuple[int, int]
-    dtype: torch.dtype  # to which the format rounds its values
     factor: float = 1.0
 
     @property
@@ -45,7 +44,7 @@ class ScaledCodes:
             yield self.rows(chosen).to(dtype)
 
     def rows(self, numbers: Tensor) -> Tensor:
-        """Return the values of the rows with these numbers."""
+        """Return the float32 values of the rows with these numbers."""
         (height, width), num_columns = self.block, self.shape[1]
         # Looking up both values of a byte as one integer is several times faster.
         table = self.table.view(torch.int64 if self.table.shape[1] == 2 else torch.int32).flatten()
@@ -56,7 +55,7 @@ class ScaledCodes:
         whole, rest = values[:, : num_whole * width], values[:, num_whole * width :]
         whole.unflatten(1, (num_whole, width)).mul_(scales[:, :num_whole, None])
         rest.mul_(scales[:, -1:])
-        return (values if self.factor == 1 else values.mul_(self.factor)).to(self.dtype)
+        return values if self.factor == 1 else values.mul_(self.factor)
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,7 +79,7 @@ class _Joined:
         values = numbers.new_empty((len(numbers), self.parts[0].shape[1]), dtype=torch.float32)
         for part in self.parts:
             is_inside = (numbers >= 0) & (numbers < part.shape[0])
-            values[is_inside] = part.rows(numbers[is_inside]).float()
+            values[is_inside] = part.rows(numbers[is_inside])
             numbers = numbers - part.shape[0]
         return values
 

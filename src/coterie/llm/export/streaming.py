@@ -138,7 +138,7 @@ class ModelWriter:
         read, group = self._pretrained.read, self._groups.get(name)
         weight: Any = group.read_member(self._model, read, name) if group else None
         weight = self._packed[name].read(read) if weight is None else weight
-        dtype, start = self._packed[name].exact_dtype(read), spool.num_bytes
+        dtype, start = self._packed[name].exact_dtype, spool.num_bytes
         for rows in weight.slices():
             spool.append(bytes_of(rows.to(dtype)))
         return TensorPlace(TensorInfo(dtype, tuple(weight.shape)), spool, start)
