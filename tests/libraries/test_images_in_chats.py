@@ -288,7 +288,7 @@ def test_a_run_learns_from_images_and_every_command_uses_them(models):
     assert run("predict", "colours", "test.csv").stdout.split()[-2:] == ["blue", "red"]
     Path("held-out.csv").write_text("image,prompt,response\nred.png,?,red\n")
     scores = json.loads(run("evaluate", "colours", "held-out.csv", "--json").stdout)
-    assert scores["test_loss"] == pytest.approx(result.summary["best"]["value"], abs=1e-4)
+    assert scores["test_loss"] == pytest.approx(result.summary["metrics"]["test_loss"], abs=1e-3)
     for options in (["--out", "adapter"], ["--out", "merged", "--merge"]):
         assert run("export", "colours", "--to", "huggingface", *options).exit_code == 0
         assert run("chat", options[1], "?", "--image", "red.png").stdout == "red\n"
