@@ -153,6 +153,7 @@ class PlannedStage:
     bits: int  # of frozen weights
     recomputes: bool
     peak_bytes: int
+    cache_bytes: int = 0  # the part of that which a server has for its caches
 
 
 @dataclass(frozen=True)
@@ -167,7 +168,6 @@ class SplitPlan:
     cache_tokens: int = 0  # that each pipeline of a server can cache
     break_even_bytes_per_s: float = 0.0  # below which a link is the bottleneck
     is_link_bound: bool = False
-    cache_sequences: int = 0  # whose windows and recurrent states each pipeline can hold
 
     @property
     def stages(self) -> tuple[PlannedStage, ...]:

@@ -166,10 +166,10 @@ def test_links_carry_all_that_crosses_a_cut(work):
 def test_recurrent_states_are_reserved_per_sequence():
     size = replace(MODEL, blocks=(replace(BLOCK, cache_values=0, state_values=1_000_000),) * 24)
     tight, roomy = (plan_split(size, CHAT, machines(gb)) for gb in (4.5, 16))
-    assert 1 <= tight.cache_sequences < roomy.cache_sequences
     assert tight.cache_tokens == roomy.cache_tokens
-    extra_bytes = roomy.stages[0].peak_bytes - tight.stages[0].peak_bytes
-    assert extra_bytes == (roomy.cache_sequences - tight.cache_sequences) * 24 * 4_000_000
+    tight, roomy, state_bytes = tight.stages[0], roomy.stages[0], 24 * 4_000_000
+    assert state_bytes <= tight.cache_bytes < roomy.cache_bytes == 24 * state_bytes
+    assert roomy.peak_bytes - tight.peak_bytes == roomy.cache_bytes - tight.cache_bytes
 
 
 def test_quantized_files_keep_their_size():

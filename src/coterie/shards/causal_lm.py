@@ -23,6 +23,7 @@ from torch.utils.checkpoint import checkpoint
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
 from coterie.llm.attention import is_packed, use_packed_attention
+from coterie.llm.cache_size import cache_name
 from coterie.llm.model import adapter_weights
 from coterie.llm.skeleton import empty_model
 from coterie.llm.tiny_copy import MAX_PARAMS
@@ -38,7 +39,6 @@ from coterie.shards.traits import traits_of
 __all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
 
 CHUNK_LOGITS, MIN_CHUNK_TOKENS = 1 << 22, 64  # for which the loss is computed at once
-CACHE_NAMES = ("cache", "past_key_values", "cache_params")
 
 
 def stored_names(source: ModelSource, shard: Shard, all_names: Iterable[str]) -> list[str]:
@@ -85,6 +85,7 @@ class CausalShard:
         self.can_pack = is_packed(model)
         self._base: Any = base_model(model)
         self._arguments = inspect.signature(self._base.forward).parameters
+        self._cache_name = cache_name(self._base) or "cache"
         self._trains_ends = any(t.requires_grad for t in own_tensors(model, all_blocks, ENDS))
         embeddings = model.get_input_embeddings().weight
         self._vocabulary_size = len(embeddings)
@@ -135,8 +136,9 @@ class CausalShard:
         elif not self.can_pack:
             raise ValueError("This model cannot keep packed examples apart. Pass one at a time.")
         if (cache := model_kwargs.pop("cache", None)) is not None:
-            name = next((name for name in CACHE_NAMES if name in self._arguments), "cache")
-            mask = self._mask(int(positions_T[-1]) + 1)
+            name = self._cache_name
+            # Models differ in whether a mask includes the cached tokens, but all accept none.
+            mask = None if positions_T[0] else self._mask(len(positions_T))
             model_kwargs = {name: cache, "use_cache": True, "attention_mask": mask, **model_kwargs}
         packed, columns = hidden.to(self._like), self.columns
         forward = self._forward(positions_T, columns.read_tokens(packed), **model_kwargs)

@@ -14,7 +14,6 @@ from torch import Tensor
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
 from coterie.llm.attention import check_causal, row_arguments
-from coterie.llm.description import blocks_of
 from coterie.llm.seeds import seeded
 from coterie.llm.skeleton import new_model
 from coterie.llm.tiny_copy import WINDOW
@@ -80,15 +79,18 @@ class _TensorsInMemory:
         return self._tensors[name]
 
 
-def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | None:
-    num_blocks, cuts = len(blocks_of(whole)), (0, *traits_of(tiny).flow.cuts)
+def tiny_shards(tiny: ModelSource, whole: Any, trains_all: bool) -> list[CausalShard]:
+    """Cut a tiny copy at its first and last valid cuts. Building more shards would be slow."""
+    cuts, options = (0, *traits_of(tiny).flow.cuts), ShardOptions(trains_all=trains_all)
     weights: Any = _TensorsInMemory(whole.state_dict())
-    options = ShardOptions(trains_all=not generates)
-    # Building a shard is slow, so three are built, and their parts test the other cuts.
-    shards = [
-        build_shard(tiny, Shard(start, stop, stop == num_blocks), weights, options)
+    return [
+        build_shard(tiny, Shard(start, stop, stop == cuts[-1]), weights, options)
         for start, stop in itertools.pairwise(sorted({*cuts[:2], *cuts[-2:]}))
     ]
+
+
+def _find_difference(tiny: ModelSource, whole: Any, generates: bool) -> str | None:
+    shards, cuts = tiny_shards(tiny, whole, not generates), (0, *traits_of(tiny).flow.cuts)
     parts = [
         shard.part(start, stop)
         for shard in shards
@@ -130,7 +132,8 @@ def _compare_generation(
 ) -> Iterator[_Comparison]:
     logits = whole(**row_arguments(tokens_T, [NUM_TOKENS])).logits
     caches = [shard.new_cache() for shard in shards]
-    for positions in torch.split(torch.arange(NUM_TOKENS), [NUM_TOKENS - 3, 2, 1]):
+    # Each stage finds out for itself whether its cache can also continue a prompt in chunks.
+    for positions in torch.split(torch.arange(NUM_TOKENS), [NUM_TOKENS - 2, 1, 1]):
         hidden = shards[-1].embed(tokens_T[positions], positions)
         for shard, cache in zip(shards, caches, strict=True):
             hidden = shard.run_blocks(hidden, positions, cache=cache)

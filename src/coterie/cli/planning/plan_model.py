@@ -78,6 +78,7 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
     from coterie.llm.size import model_size
     from coterie.model_split import Generation
     from coterie.shards.split_size import split_size
+    from coterie.stages.generation.check import check_generation
 
     source, serves = ModelSource.named(str(options.model)), isinstance(work, Generation)
     lora = None if serves or options.full else LoraSpec()
@@ -87,6 +88,8 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
             check_trainable(source.name, quantization, trains_all=True)
     try:
         size = split_size(source, lora, serves)
+        if serves:
+            check_generation(source)
     except JobError as refusal:
         if options.given("stages", "bits"):
             raise

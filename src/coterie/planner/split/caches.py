@@ -41,11 +41,11 @@ def with_caches(
 
     def enlarged(stage: PlannedStage) -> PlannedStage:
         extra_bytes = cost_bytes(stage, num_tokens, num_sequences)
-        return replace(stage, peak_bytes=stage.peak_bytes + extra_bytes)
+        cache_bytes = cost_bytes(stage, work.context_tokens, 1) + extra_bytes
+        return replace(stage, peak_bytes=stage.peak_bytes + extra_bytes, cache_bytes=cache_bytes)
 
     return replace(
         plan,
         pipelines=tuple(tuple(map(enlarged, row)) for row in plan.pipelines),
         cache_tokens=work.context_tokens + num_tokens,
-        cache_sequences=1 + num_sequences,
     )

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from coterie.errors import JobError
-from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.model_split import Generation, PlannedStage, Shard, SplitPlan, StageMachine
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.serving.stages.generation_engine import StagedEngine
@@ -171,8 +171,12 @@ class GenerationKeeper(Keeper):
         return replace(plan, reasons=(*plan.reasons, reason))
 
     def _pipeline(self, agents: tuple[RemoteAgent, ...], plan: SplitPlan) -> GenerationPipeline:
-        layouts = (self._layouts[agent.name] for agent in agents)
-        budgets = tuple(each.budget(plan.cache_tokens, plan.cache_sequences) for each in layouts)
+        planned_bytes = {stage.agent: stage.cache_bytes for stage in plan.stages}
+        # A runner's windows have a little more room than the plan counts.
+        budgets = tuple(
+            CacheBudget(layout, max(planned_bytes[name], layout.num_bytes(plan.cache_tokens)))
+            for name, layout in ((agent.name, self._layouts[agent.name]) for agent in agents)
+        )
         return GenerationPipeline(agents, self._cores, plan.cache_tokens, BATCH_TOKENS, budgets)
 
     async def _load(

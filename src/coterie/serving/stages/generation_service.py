@@ -35,7 +35,7 @@ from coterie.serving.replacing import NewerModels
 from coterie.serving.stages.generation_engine import StagedEngine
 from coterie.serving.stages.generation_keeper import GenerationKeeper, SplitSettings
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
-from coterie.shards.check import check_architecture
+from coterie.stages.generation.check import check_generation
 from coterie.stages.pool import AgentPool
 from coterie.transport.control.port_forwarder import cancel_all
 
@@ -71,7 +71,7 @@ class GenerationService:
     def __init__(self, source: Source, step: str, use: Mapping[str, Any], max_running: int) -> None:
         base = base_source(source)
         check_readable(base.name, quantization_of(base.config), "split")
-        check_architecture(base, generates=True)
+        check_generation(base)
         self._newer = NewerModels(
             partial(source.newest_version, step),
             partial(GenerationWeights.open, source, base, step),
