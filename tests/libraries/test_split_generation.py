@@ -56,7 +56,7 @@ def _small(monkeypatch, tmp_path):
     monkeypatch.setattr(linear, "SLICE_VALUES", 1024)
     monkeypatch.setattr(linear, "CHECKED_ROWS", 8)
     monkeypatch.setattr("gc.collect", lambda: None)  # slow beside thousands of tests
-    monkeypatch.setattr(generation_service, "check_architecture", lambda *_, **__: None)
+    monkeypatch.setattr(generation_service, "check_generation", lambda *_, **__: None)
 
 
 class Cluster:
