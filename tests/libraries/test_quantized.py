@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
+import coterie
 from coterie.cli import app
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
 from coterie.llm import frozen
 from coterie.llm.description import blocks_of
@@ -140,6 +143,25 @@ def test_peft_can_merge_into_compact_weights(tmp_path):
         weight.data.normal_(std=0.1)
     expected = model(TOKENS).logits
     torch.testing.assert_close(model.merge_and_unload()(TOKENS).logits, expected, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("method", "message"), [("new", "cannot read on this machine"), ("gptq", "another package")]
+)
+def test_a_format_that_transformers_cannot_run_is_not_served(method, message, tmp_path):
+    file = save_family("qwen3", tmp_path) / "config.json"
+    settings = {"quantization_config": {"quant_method": method, "bits": 4}}
+    file.write_text(json.dumps({**json.loads(file.read_text()), **settings}))
+    with pytest.raises(JobError, match=message):
+        coterie.load(tmp_path)
+
+
+def test_scales_that_transformers_ignores_are_noticed(tmp_path):
+    save_quantized("qwen3.5-moe", "fp8-block", tmp_path)
+    expected = load_base(spec_of(tmp_path), ".")(TOKENS).logits
+    with suppress(JobError):
+        found = load_model(tmp_path, dtype=torch.float32)(TOKENS).logits
+        torch.testing.assert_close(found, expected, atol=1e-3, rtol=0)
 
 
 def test_codes_without_their_scales_are_refused(tmp_path):

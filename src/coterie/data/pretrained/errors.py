@@ -57,6 +57,8 @@ def _problem(error: BaseException) -> str:
             "has no weights in safetensors format, and pickled weights are not loaded. Convert "
             "them with save_pretrained."
         )
+    if isinstance(error, ImportError):
+        return f"needs another package ({quoted(error):.400}). Install it, or choose another model."
     return (
         f"cannot be loaded ({quoted(error):.400}). Pass a name on the Hugging Face Hub, or a "
         "folder written by save_pretrained."

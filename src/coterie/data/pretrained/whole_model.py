@@ -19,6 +19,7 @@ from coterie.data.pretrained.errors import (
 )
 from coterie.data.pretrained.loading import load_config, without_progress_bars, without_warnings
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
+from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 
 # Published files often omit counters and indices, which a model computes itself.
@@ -52,6 +53,7 @@ def load_model(
     model, report = read_model(_model_class(source, auto_class), source, **options)
     if Path(source, ADAPTER_FILE).is_file():
         report = _check_embedded_adapter(model, Path(source), report)
+    _check_dequantized(model, source, report["unexpected_keys"])
     new = set(new_weights(model) if new_weights else ())
     missing = _without_optional(model, set(report["missing_keys"]) - new)
     if not needs_head and missing and missing <= head_weights(model):
@@ -94,6 +96,17 @@ def _model_class(source: str | Path, name: str | None) -> Any:
 
     name = name or next(iter(load_config(source).architectures or ()), "")
     return getattr(transformers, name, transformers.AutoModel)
+
+
+def _check_dequantized(model: Any, source: str | Path, unused: Collection[str]) -> None:
+    """Refuse a model whose quantized values transformers has taken for the weights themselves."""
+    settings = getattr(model.config, "quantization_config", None)
+    is_ignored = settings and not getattr(model, "is_quantized", False)
+    if is_ignored or any(f"{name}_scale_inv" in unused for name, _ in model.named_parameters()):
+        raise JobError(
+            f"The model {source} is quantized in a format that transformers cannot read on this "
+            "machine. Upgrade transformers, or choose the original model."
+        )
 
 
 def _without_optional(model: Any, missing: set[str]) -> set[str]:

@@ -24,6 +24,7 @@ COMPANIONS = (
     *("COPYING*", "USE_POLICY*", "USAGE_POLICY*", "tokenizer.model*"),
     f"{TEMPLATES}/*.jinja",
 )
+PROCESSOR_FILES = ("*processor_config.json", "chat_template.json")
 # These describe weights that an export does not have.
 OUTDATED = re.compile(r".*\.index\.json|adapter_.*|(hf_)?quant(ize|ization)?_config\.json")
 # Older formats keep the chat template in these files, and processors prefer them.

@@ -24,6 +24,7 @@ from coterie.data.pretrained.model_files import (
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import JobError
+from coterie.llm.description import encoders_of
 from coterie.llm.export.adapter import (
     check_mergeable,
     is_plain_lora,
@@ -33,6 +34,7 @@ from coterie.llm.export.adapter import (
 )
 from coterie.llm.export.base_files import (
     COMPANIONS,
+    PROCESSOR_FILES,
     add_stop_tokens,
     copy_companions,
     replace_chat_template,
@@ -157,6 +159,9 @@ class _Trained:
                 "outputs on the original weights. Add --merge to export the model as it was "
                 "trained."
             )
+        if encoders_of(self.named):  # Its processor then reads the run's chat template.
+            for path in (each for name in PROCESSOR_FILES for each in self.base_files.glob(name)):
+                shutil.copyfile(path, folder / path.name)
         return save_adapter(self.adapter, self.named, self.rename, folder)
 
     def write_model(self, folder: Path) -> Any:
