@@ -16,8 +16,8 @@ from coterie.llm.generation.request import (
     Limits,
     Output,
     Request,
+    Sampled,
 )
-from coterie.llm.generation.sampling import Sampled
 from coterie.llm.generation.scheduler import Sequence
 from coterie.llm.generation.text import TextStream
 

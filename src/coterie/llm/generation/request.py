@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from coterie.errors import CoterieError, JobError
 
@@ -85,6 +85,9 @@ class Request:
     skip_special_tokens: bool = True
     ignore_eos: bool = False
     images: Any = None  # the `ImageInputs` of a prompt with images
+    constraint: str = ""  # a grammar that the response must follow, from `llm.constraints`
+    adapter: str = ""  # the name of the LoRA adapter, if the engine has several
+    prompt_logprobs: int | None = None  # like `logprobs`, for the tokens of the prompt
 
     def __post_init__(self) -> None:
         if not self.prompt:
@@ -98,10 +101,19 @@ class Request:
             )
         if not all(self.stop):
             raise InvalidRequest("`stop` has an empty string. Remove it.", "stop")
-        if self.logprobs is not None and not 0 <= self.logprobs <= MAX_LOGPROBS:
-            raise InvalidRequest(
-                f"`logprobs` is {self.logprobs}. Set it between 0 and {MAX_LOGPROBS}.", "logprobs"
-            )
+        for num_top in self.logprobs, self.prompt_logprobs:
+            if num_top is not None and not 0 <= num_top <= MAX_LOGPROBS:
+                raise InvalidRequest(
+                    f"`logprobs` is {num_top}. Set it between 0 and {MAX_LOGPROBS}.", "logprobs"
+                )
+
+
+class Sampled(NamedTuple):
+    """A token, with log-probabilities if the request asks for them."""
+
+    token: int
+    logprob: float | None = None
+    top: tuple[tuple[int, float], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -114,6 +126,7 @@ class Output:
     logprob: float | None = None  # from the model's logits, before penalties and temperature
     top_logprobs: tuple[tuple[int, float], ...] = ()  # the most likely token comes first
     num_cached_tokens: int = 0  # the prompt tokens that were reused from the KV cache
+    prompt_logprobs: tuple[Sampled, ...] = ()  # of prompt[1:], in the first output of a request
 
 
 @dataclass(frozen=True)

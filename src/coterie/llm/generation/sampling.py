@@ -7,24 +7,15 @@ therefore the same in any batch and on any replica, as long as the logits are.
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.llm.generation.request import GenerationError, Sampling
+from coterie.llm.generation.request import GenerationError, Sampled, Sampling
 
 Logits = NDArray[np.float32]
 
 MIN_TEMPERATURE = 1e-5  # Dividing by less could overflow, and the choice is greedy anyway.
-
-
-class Sampled(NamedTuple):
-    """A chosen token, with log-probabilities if the request asks for them."""
-
-    token: int
-    logprob: float | None = None
-    top: tuple[tuple[int, float], ...] = ()
 
 
 def sample_output(

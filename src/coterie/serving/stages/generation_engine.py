@@ -16,8 +16,7 @@ from typing import Any
 from coterie.errors import Unavailable
 from coterie.llm.generation.base_engine import BaseEngine, StepOutputs, as_failure
 from coterie.llm.generation.engine_thread import STOPPED
-from coterie.llm.generation.request import GenerationError, Limits
-from coterie.llm.generation.sampling import Sampled
+from coterie.llm.generation.request import GenerationError, Limits, Sampled
 from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
 from coterie.stages.generation.wire import write_sampling

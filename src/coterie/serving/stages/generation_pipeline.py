@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 
 from coterie.llm.generation.cache_layout import CacheBudget
-from coterie.llm.generation.request import GenerationError
-from coterie.llm.generation.sampling import Sampled
+from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Release
 from coterie.stages.generation.wire import Json, read_sampled, write_batch
 from coterie.stages.pool import RemoteAgent

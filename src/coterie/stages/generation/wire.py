@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from coterie.llm.generation.request import GenerationError, Request, Sampling
-from coterie.llm.generation.sampling import Logits, Sampled, has_penalties, sample_output
+from coterie.llm.generation.request import GenerationError, Request, Sampled, Sampling
+from coterie.llm.generation.sampling import Logits, has_penalties, sample_output
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Release, Snapshots
 
 Json = dict[str, Any]
