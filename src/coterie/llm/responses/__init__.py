@@ -1,0 +1,1 @@
+"""Parses the responses of chat models into reasoning, text and tool calls."""
