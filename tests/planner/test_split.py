@@ -178,3 +178,9 @@ def test_quantized_files_keep_their_size():
     assert "in 4.5 bits" in plan.reasons[-1]
     with pytest.raises(NotEnoughMemory):
         plan_split(MODEL, LORA, machines(2))
+
+
+def test_a_huge_table_is_not_converted_without_room_for_both_copies():
+    size = replace(MODEL, ends=PartSize(2_000_000_000, 100_000_000, 2_000_000_000))
+    plan = plan_split(size, LORA, machines(10, 10), num_stages=2)
+    assert [stage.bits for stage in plan.stages] == [32, 16]

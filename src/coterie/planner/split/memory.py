@@ -49,6 +49,13 @@ class Shards:
         return max(float(getattr(part, field)) for part in parts)
 
     @property
+    def largest_tensor(self) -> Matrix:
+        """The number of values in the largest parameter of each shard."""
+        sizes = [0.0, *(block.largest_params for block in self.size.blocks)]
+        held_SS = np.maximum.accumulate(np.where(self.num_blocks > 0, sizes, 0.0), axis=1)
+        return np.asarray(np.maximum(held_SS, self.has_ends * self.size.ends.largest_params))
+
+    @property
     def num_blocks(self) -> Matrix:
         """The number of blocks in each shard, which is negative below the diagonal."""
         edges = np.arange(len(self.size.blocks) + 1.0)
@@ -96,7 +103,15 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
         values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
         held_SS += _padding_bytes(shards, mode.bits)
-    return held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
+    running_SS = held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
+    return np.asarray(np.maximum(running_SS, _loading_bytes(shards, mode.bits)))
+
+
+def _loading_bytes(shards: Shards, bits: int) -> Matrix | float:
+    """Return the peak while the first and largest tensor is converted, such as a huge table."""
+    if bits <= shards.size.stored_bits or any(shards.size.packed):
+        return 0.0
+    return RUNTIME_BYTES + shards.largest_tensor * (bits + shards.size.stored_bits) / 8
 
 
 def _padding_bytes(shards: Shards, bits: int) -> Matrix | float:
@@ -112,7 +127,7 @@ def _state_values(shards: Shards, work: Training) -> Matrix:
     """Count the gradients, the optimizer's state, and the temporary values of its step."""
     if not work.trains_all:
         return (1 + work.optimizer_values) * shards.total("adapter_params")
-    temporary = 2 * shards.largest("largest_params")
+    temporary = 2 * shards.largest_tensor
     return (1 + work.optimizer_values) * shards.total("params") + temporary
 
 
