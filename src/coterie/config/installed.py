@@ -33,6 +33,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "keras": ("keras", "libraries"),
     "kubernetes_validate": ("kubernetes-validate", "deploy"),
     "lightning": ("lightning", "libraries"),
+    "llguidance": ("llguidance", "llm"),
     "matplotlib": ("matplotlib", "plots"),
     "peft": ("peft", "llm"),
     "bitsandbytes": ("bitsandbytes", "quantize"),

@@ -10,6 +10,7 @@ from typing import Any
 
 from coterie.errors import CoterieError, quoted
 from coterie.llm.chat_template import end_token_ids
+from coterie.llm.constraints.matcher import Matcher, vocabulary_of
 from coterie.llm.generation.request import (
     FinishReason,
     GenerationError,
@@ -35,6 +36,12 @@ class Response:
     sequence: Sequence
     text: TextStream
     context_tokens: int  # the limit when the request arrived
+    matcher: Matcher | None = None  # for a request with a constraint
+
+    @property
+    def allowed(self) -> bytes | None:
+        """A bit for each token that may come next, or None if all may."""
+        return None if self.matcher is None else self.matcher.allowed
 
 
 class BaseEngine(ABC):
@@ -75,7 +82,13 @@ class BaseEngine(ABC):
         self.limits.check(request)
         sequence = Sequence(next(self._ids), [*request.prompt, *request.generated])
         text = TextStream(self.tokenizer, request)
-        self._responses[sequence.id] = Response(request, sequence, text, self.limits.context_tokens)
+        matcher = None
+        if request.constraint:
+            vocabulary = vocabulary_of(self.tokenizer, self._end_tokens)
+            matcher = vocabulary.matcher(request.constraint, request.generated)
+        self._responses[sequence.id] = Response(
+            request, sequence, text, self.limits.context_tokens, matcher
+        )
         self._enqueue(sequence)
         return sequence.id
 
@@ -122,6 +135,8 @@ class BaseEngine(ABC):
         text, reason = self._decode(response, sampled.token)
         if reason is not None:
             self.cancel(sequence.id)
+        elif response.matcher is not None:
+            response.matcher.advance(sampled.token)
         num_cached = min(sequence.num_reused, len(response.request.prompt))
         return Output(sampled.token, text, reason, sampled.logprob, sampled.top, num_cached)
 

@@ -105,7 +105,12 @@ class Engine(BaseEngine):
         if logits_V is None:
             logits_V = self._images.logits(chunk, request.images).float().cpu().numpy()
         sampled = sample_output(
-            logits_V, request.sampling, tokens, len(request.prompt), request.logprobs
+            logits_V,
+            request.sampling,
+            tokens,
+            len(request.prompt),
+            request.logprobs,
+            response.allowed,
         )
         return self._extend(response, sampled)
 

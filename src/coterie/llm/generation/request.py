@@ -101,6 +101,12 @@ class Request:
             )
         if not all(self.stop):
             raise InvalidRequest("`stop` has an empty string. Remove it.", "stop")
+        if self.constraint and self.ignore_eos:
+            raise InvalidRequest(
+                "A response with a schema or a tool choice must be able to end. Remove "
+                "`ignore_eos`.",
+                "ignore_eos",
+            )
         for num_top in self.logprobs, self.prompt_logprobs:
             if num_top is not None and not 0 <= num_top <= MAX_LOGPROBS:
                 raise InvalidRequest(

@@ -19,15 +19,24 @@ MIN_TEMPERATURE = 1e-5  # Dividing by less could overflow, and the choice is gre
 
 
 def sample_output(
-    logits_V: Logits, sampling: Sampling, tokens: list[int], num_prompt: int, num_top: int | None
+    logits_V: Logits,
+    sampling: Sampling,
+    tokens: list[int],
+    num_prompt: int,
+    num_top: int | None,
+    allowed: bytes | None = None,
 ) -> Sampled:
-    """Choose the next token, or raise `GenerationError` if the logits are not finite."""
+    """Choose the next token, or raise `GenerationError` if the logits are not finite.
+
+    `allowed` has a bit for each token that may be chosen. It does not affect log-probabilities.
+    """
     if not np.isfinite(logits_V.max()):
         raise GenerationError(
             "The model computed logits that are not finite. Check whether its training "
             "diverged, or load it in float32."
         )
-    token = sample(logits_V, sampling, tokens, num_prompt)
+    masked_V = logits_V if allowed is None else _masked(logits_V, allowed)
+    token = sample(masked_V, sampling, tokens, num_prompt)
     if num_top is None:
         return Sampled(token)
     return Sampled(token, *log_probabilities(logits_V, token, num_top))
@@ -69,6 +78,18 @@ def log_probabilities(
     top = np.argpartition(logprobs_V, -num_top)[-num_top:].tolist() if num_top else []
     top.sort(key=lambda each: (-logprobs_V[each], each))
     return float(logprobs_V[token]), tuple((each, float(logprobs_V[each])) for each in top)
+
+
+def _masked(logits_V: Logits, allowed: bytes) -> Logits:
+    """Rule out tokens, including those that only pad the model's vocabulary."""
+    bits_V = np.unpackbits(np.frombuffer(allowed, np.uint8), count=len(logits_V), bitorder="little")
+    masked_V: Logits = np.where(bits_V.view(bool), logits_V, np.float32(-np.inf))
+    if masked_V.max() == -np.inf:
+        raise GenerationError(
+            "The model has no token that continues the response under its schema. Simplify the "
+            "schema."
+        )
+    return masked_V
 
 
 def _penalized(logits_V: Logits, sampling: Sampling, tokens: list[int], num_prompt: int) -> Logits:

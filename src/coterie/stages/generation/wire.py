@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import zlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -35,14 +37,19 @@ def _read_change(fields: list[Any]) -> Change:
     return Release(*fields) if len(fields) == 1 else Allocate(*fields)
 
 
-def write_sampling(request: Request, tokens: list[int]) -> Json:
-    """Describe how the token after `tokens` is chosen."""
+def write_sampling(request: Request, tokens: list[int], allowed: bytes | None = None) -> Json:
+    """Describe how the token after `tokens` is chosen.
+
+    A stage gets the mask of a constraint instead of its grammar, so it needs no tokenizer, and
+    keeps no state that could be lost.
+    """
     return {
         "sampling": {**vars(request.sampling), "seed": request.sampling.seed % 2**64},
         "tokens": list(tokens) if has_penalties(request.sampling) else [],
         "position": len(tokens),
         "num_prompt": len(request.prompt),
         "num_top": request.logprobs,
+        "allowed": allowed and base64.b64encode(zlib.compress(allowed, 1)).decode(),
     }
 
 
@@ -50,8 +57,11 @@ def sample_as_written(logits_V: Logits, values: Mapping[str, Any]) -> Sampled | 
     """Choose a token as `write_sampling` has described, or return why that is impossible."""
     tokens = values["tokens"] or [0] * values["position"]
     sampling = Sampling(**values["sampling"])
+    allowed = values["allowed"] and zlib.decompress(base64.b64decode(values["allowed"]))
     try:
-        return sample_output(logits_V, sampling, tokens, values["num_prompt"], values["num_top"])
+        return sample_output(
+            logits_V, sampling, tokens, values["num_prompt"], values["num_top"], allowed
+        )
     except GenerationError as error:
         return str(error)
 

@@ -1,0 +1,1 @@
+"""Constrains responses to JSON schemas and to valid tool calls, with llguidance."""
