@@ -33,7 +33,7 @@ LIMITS = {
     re.compile(r"max_position"): sys.maxsize,  # Rotary embeddings compare these lengths.
     re.compile(r"vocab"): VOCABULARY_SIZE,
     re.compile(r"window(_size)?$|attention_chunk"): WINDOW,
-    re.compile(r"experts_per_tok|top_?k"): 2,
+    re.compile(r"experts_per_tok|^(moe_)?top_?k"): 2,
     re.compile(r"experts$"): 8,
     COUNTS: NUM_HEADS,
 }
