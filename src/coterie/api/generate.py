@@ -124,7 +124,7 @@ def _respond(model: LanguageModel, prompts: Sequence[Prompt], flags: ChatOptions
             "the end of the context. Raise `max_tokens` to allow longer ones.",
             stacklevel=3,
         )
-    texts = ["".join(output.text for output in outputs) for outputs in responses]
+    texts = [model.parse(*each).text for each in zip(requests, responses, strict=True)]
     return [
         text if isinstance(each, str) and not model.applies_template else text.lstrip()
         for each, text in zip(prompts, texts, strict=True)

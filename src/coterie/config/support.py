@@ -868,7 +868,7 @@ _SERVERS = (
         Restriction(
             "use",
             "a language model's `--use` keys other than `chat_template`, `columns`, `max_tokens`, "
-            "`template_options` and `tokenizer`",
+            "`separate_reasoning`, `template_options` and `tokenizer`",
             "A split language model only generates text.",
             "Remove the key from `--use`.",
         ),

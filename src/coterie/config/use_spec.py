@@ -57,6 +57,9 @@ class UseSpec(JobSection):
     template_options: TemplateOptions | None = None
     """The options of a language model's chat template, such as `{enable_thinking: false}`. The
     defaults are those that the model was trained with."""
+    separate_reasoning: bool = False
+    """Whether a language model's reasoning is always kept out of its answer. By default, it stays
+    in the text between its tags, unless a request has tools, a schema or a reasoning setting."""
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:

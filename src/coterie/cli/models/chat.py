@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TextIO
 
 import typer
 
@@ -17,6 +17,7 @@ from coterie.cli.models.serve_split import open_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
+from coterie.llm.responses.events import Event, Reasoning, Text
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import describe_version, printable
@@ -173,23 +174,55 @@ def _respond(
     request, num_forgotten = conversation.ask(text, sampling, max_tokens)
     if num_forgotten:
         _warn(f"The context is full, so the model forgets the {num_forgotten} oldest messages.")
-    pieces: list[str] = []
-    reason = None
+    reader, transcript = model.reader(request), _Transcript(is_shown=write_json is None)
+    reason, num_tokens = None, 0
     try:
         for output in model.engine.stream(request):
-            pieces.append(output.text if any(pieces) else output.text.lstrip())
-            reason = output.finish_reason
-            if write_json is None:
-                print(_for_terminal(pieces[-1]), end="", flush=True)
+            reason, num_tokens = output.finish_reason, num_tokens + 1
+            for event in reader.add(output):
+                transcript.add(event)
     finally:
-        conversation.add_response("".join(pieces))
-        if write_json is None:
-            print(flush=True)
+        conversation.add_response(transcript.text, transcript.reasoning)
+        transcript.end()
     if write_json is not None:
-        write_json({"response": "".join(pieces), "finish_reason": reason}, ())
+        thought = {"reasoning": transcript.reasoning} if transcript.reasoning else {}
+        write_json({"response": transcript.text, **thought, "finish_reason": reason}, ())
     elif reason == "length":
-        remedy = "Raise --max-tokens" if len(pieces) == max_tokens else "The context is full"
-        _warn(f"The response was cut off after {len(pieces)} tokens. {remedy}.")
+        remedy = "Raise --max-tokens" if num_tokens == max_tokens else "The context is full"
+        _warn(f"The response was cut off after {num_tokens} tokens. {remedy}.")
+
+
+@dataclass
+class _Transcript:
+    """Collects a response. Its reasoning goes to standard error, so that pipes get the answer."""
+
+    is_shown: bool
+    text: str = ""
+    reasoning: str = ""
+    _is_in_thought: bool = False
+
+    def add(self, event: Event) -> None:
+        if isinstance(event, Reasoning):
+            self.reasoning, self._is_in_thought = self.reasoning + event.text, True
+            self._show(event.text, sys.stderr)
+        elif isinstance(event, Text):
+            piece = event.text if self.text else event.text.lstrip()
+            self.text += piece
+            self._end_thought()
+            self._show(piece, sys.stdout)
+
+    def end(self) -> None:
+        self._end_thought()
+        self._show("\n", sys.stdout)
+
+    def _end_thought(self) -> None:
+        if self._is_in_thought:
+            self._is_in_thought = False
+            self._show("\n\n", sys.stderr)
+
+    def _show(self, text: str, file: TextIO) -> None:
+        if self.is_shown:
+            print(_for_terminal(text), end="", file=file, flush=True)
 
 
 def _for_terminal(text: str) -> str:

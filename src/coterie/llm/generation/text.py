@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from coterie.llm.generation.request import Request
+from coterie.llm.generation.request import Output, Request
 
 REPLACEMENT = "\ufffd"  # Tokenizers decode an incomplete character as this one.
 MAX_CONTEXT_TOKENS = 8
@@ -23,7 +23,7 @@ class TextStream:
     """The text of one response. Text that has been returned is never taken back."""
 
     def __init__(self, tokenizer: Any, request: Request) -> None:
-        self.is_stopped = False
+        self.stop = ""  # the stop string that has ended the text
         self._tokenizer = tokenizer
         self._request = request
         # A token's text depends on the tokens before it, for example in its leading space.
@@ -33,9 +33,15 @@ class TextStream:
         for token in request.generated:
             self.add(token)
 
+    @property
+    def is_stopped(self) -> bool:
+        return bool(self.stop)
+
     def add(self, token: int) -> str:
         """Add a token, and return the text that has become certain."""
         self._undecoded.append(token)
+        if self._request.stop and (special := self._skipped_text(token)):
+            return self._interrupt(special)
         text = self._decode_new()
         if not text or text.endswith(REPLACEMENT):
             return ""
@@ -47,14 +53,26 @@ class TextStream:
         text = self._release(self._decode_new())
         return text + self._held
 
+    def _skipped_text(self, token: int) -> str:
+        """Return the text of a special token that is left out, or else ""."""
+        if not self._request.skip_special_tokens or self._decode([token]):
+            return ""
+        return str(self._tokenizer.decode([token]))
+
+    def _interrupt(self, special: str) -> str:
+        """Release the text before a special token, which may be markup or a stop string."""
+        text, self._held = self._held, ""
+        if special in self._request.stop and not self.is_stopped:
+            self.stop = special
+        return text
+
     def _release(self, new_text: str) -> str:
         if self.is_stopped:
             return ""
         text, stops = self._held + new_text, self._request.stop
-        found = [index for stop in stops if (index := text.find(stop)) >= 0]
-        if found:
-            self.is_stopped, self._held = True, ""
-            return text[: min(found)]
+        if found := [(index, stop) for stop in stops if (index := text.find(stop)) >= 0]:
+            (end, self.stop), self._held = min(found), ""
+            return text[:end]
         end = _start_of_partial_stop(text, stops)
         self._held = text[end:]
         return text[:end]
@@ -79,6 +97,13 @@ class TextStream:
             return []
         ends = (list(prompt[-size:]) for size in range(1, MAX_CONTEXT_TOKENS + 1))
         return next((e for e in ends if (text := self._decode(e)) and REPLACEMENT not in text), [])
+
+
+def as_outputs(tokenizer: Any, request: Request, tokens: Sequence[int]) -> list[Output]:
+    """Return the outputs of a response that was generated without an engine."""
+    stream = TextStream(tokenizer, request)
+    outputs = [Output(token, stream.add(token)) for token in tokens]
+    return [*outputs, Output(-1, stream.finish(), "stop")]
 
 
 def _start_of_partial_stop(text: str, stops: Sequence[str]) -> int:

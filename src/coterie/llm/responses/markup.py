@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from coterie.llm.responses.cursor import pieces
+
 NAME = "\0"  # stands for the tool's name where a format repeats it
 
 
@@ -14,6 +16,9 @@ class Thought:
 
     opening: str
     closing: str
+
+
+THINK = Thought("<think>", "</think>")
 
 
 @dataclass(frozen=True)
@@ -53,7 +58,7 @@ class CallFormat:
 
 @dataclass(frozen=True)
 class Markup:
-    """A response is an optional thought, and then `answer_opening` and a text, or calls, or both."""
+    """A response is an optional thought, then a text after `answer_opening`, or calls, or both."""
 
     thought: Thought | None = None
     calls: CallFormat | None = None
@@ -61,6 +66,12 @@ class Markup:
     answer_opening: str = ""
     preamble_opening: str = ""  # replaces `answer_opening` for a text that precedes calls
     thought_state: Literal["possible", "open", "closed"] = "possible"  # at the end of the prompt
+
+    @property
+    def header_end(self) -> str:
+        """The tag that ends the header of every section, or "" if sections have no headers."""
+        tag = "".join(pieces(self.answer_opening)[-1:])
+        return tag if self.thought and self.thought.opening.rstrip().endswith(tag) else ""
 
     def after(self, prompt_end: str) -> Markup:
         """Return the markup of a response to a prompt that ends with this text.

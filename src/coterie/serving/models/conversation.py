@@ -56,9 +56,10 @@ class Conversation:
         self.messages = messages[start:]
         return replace(request, sampling=sampling, max_tokens=max_tokens), start
 
-    def add_response(self, text: str) -> None:
+    def add_response(self, text: str, reasoning: str = "") -> None:
         """Add the assistant's response to the last message, even if it was interrupted."""
-        self.messages.append({"role": "assistant", "content": text})
+        thought = {"reasoning_content": reasoning} if reasoning else {}
+        self.messages.append({"role": "assistant", "content": text, **thought})
 
     def clear(self) -> None:
         """Forget everything but the system message."""

@@ -158,6 +158,11 @@ class TextGenerator:
 
     def continue_tokens(self, encoded: Any) -> list[str]:
         """Generate a text for each row of a padded batch."""
+        tokens = self.generate_tokens(encoded)
+        return list(self.tokenizer.batch_decode(tokens, skip_special_tokens=True))
+
+    def generate_tokens(self, encoded: Any) -> Any:
+        """Return the new tokens for each row of a padded batch."""
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
         with torch.inference_mode():
             tokens = self.module.generate(
@@ -165,7 +170,7 @@ class TextGenerator:
             )
         if not self.module.config.is_encoder_decoder:
             tokens = tokens[:, encoded["input_ids"].shape[1] :]
-        return list(self.tokenizer.batch_decode(tokens, skip_special_tokens=True))
+        return tokens
 
     def encode(self, texts: list[str]) -> Any:
         """Tokenize prompts with left padding, and move them to the model's device."""

@@ -20,9 +20,14 @@ from coterie.llm.chat_template import PLAIN_TEMPLATE
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
-from coterie.llm.generation.text import token_bytes
+from coterie.llm.generation.text import as_outputs, token_bytes
 from coterie.llm.generation.whole_model import UnsupportedModel
 from coterie.llm.image_inputs import chat_request
+from coterie.llm.responses.chat_format import ChatFormat, Options
+from coterie.llm.responses.events import Parsed
+from coterie.llm.responses.markup import CallFormat, Markup
+from coterie.llm.responses.parser import ResponseParser
+from coterie.llm.responses.reader import ResponseReader
 from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import Preprocessing, as_tensor, as_text
 from coterie.serving.models.huggingface import MASK, TOKENS, TextGenerator
@@ -57,6 +62,7 @@ class LanguageModel(TextGenerator):
     columns: tuple[str, ...] = ()
     applies_template: bool = False  # to the texts that `predict` gets
     vision: Vision | None = None  # None if the model reads only text
+    separates_reasoning: bool = False  # from the answer, whatever a request says
     # Describes the same module as a function from tokens to logits, which can be exported.
     as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
     async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
@@ -129,10 +135,57 @@ class LanguageModel(TextGenerator):
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] | None = None,
         folder: Path | None = None,
+        options: Options = None,
     ) -> Request:
         """Return a request for the assistant's next message. Images may be files in `folder`."""
-        request = chat_request(self.tokenizer, self.vision, messages, tools, folder)
+        messages, tools = self.chat_format.conversation(messages, tools)
+        request = chat_request(
+            self.chat_format.tokenizer_with(options), self.vision, messages, tools, folder
+        )
         return replace(request, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
+
+    @cached_property
+    def chat_format(self) -> ChatFormat:
+        return ChatFormat(self.tokenizer, self.end_tokens)
+
+    @property
+    def call_format(self) -> CallFormat | None:
+        """The format of tool calls, or None if the model has none."""
+        return self.chat_format.calls
+
+    def template_options(self, effort: str | None, kwargs: Options) -> dict[str, Any]:
+        """Return the `options` of a chat request, or raise `InvalidRequest`."""
+        return self.chat_format.options(effort, kwargs)
+
+    def markup(self, request: Request, options: Options = None) -> Markup:
+        """Return how the response to a chat request marks its thoughts and calls."""
+        return self.chat_format.markup(request, options)
+
+    def reader(
+        self,
+        request: Request,
+        tools: Sequence[Mapping[str, Any]] = (),
+        options: Options = None,
+        separates_reasoning: bool = False,
+        max_calls: int | None = None,
+        is_json: bool = False,
+    ) -> ResponseReader:
+        """Return a reader for one response to a chat request."""
+        prefix = " " if self.starts_with_space else ""
+        if not (tools or separates_reasoning or is_json or self.always_separates_reasoning):
+            return ResponseReader(dropped_prefix=prefix)
+        parser = ResponseParser(self.markup(request, options), tools, max_calls, is_json)
+        special = self.chat_format.special_tokens if request.skip_special_tokens else {}
+        return ResponseReader(parser, special, self.end_tokens, prefix)
+
+    @property
+    def always_separates_reasoning(self) -> bool:
+        """Whether reasoning never stays in the text, where it needs visible tags."""
+        return self.separates_reasoning or self.chat_format.hides_thought_markers
+
+    def parse(self, request: Request, outputs: Sequence[Output]) -> Parsed:
+        """Return the reasoning and the text of a whole response. Calls stay in the text."""
+        return replace(self.reader(request), dropped_prefix="").read(outputs)
 
     def text_requests(self, inputs: Arrays) -> list[Request] | None:
         """Return the engine's requests for the inputs of `predict`, or None if it is not used."""
@@ -147,12 +200,27 @@ class LanguageModel(TextGenerator):
         sampling = self.sampling(temperature=0.0)
         return replace(request, sampling=sampling, max_tokens=self.default_max_tokens)
 
-    def respond(self, requests: Sequence[Request]) -> list[str]:
+    def respond(self, requests: Sequence[Request]) -> list[Parsed]:
         """Return the responses to greedy requests, even if the engine cannot generate them."""
         has_images = any(request.images for request in requests)
         if has_images or not (self.needs_generate or self.start_engine()):
-            return self.generate(requests)
-        return [self.continue_tokens(self._padded([each.prompt]))[0] for each in requests]
+            return self._generate(requests)
+        return [self._search(self._padded([each.prompt]))[0] for each in requests]
+
+    def continue_tokens(self, encoded: Any) -> list[str]:
+        return [response.text for response in self._search(encoded)]
+
+    def _search(self, encoded: Any) -> list[Parsed]:
+        """Respond with the model's own `generate`, which has settings that the engine lacks."""
+        rows = self.generate_tokens(encoded).tolist()
+        if not self.always_separates_reasoning:
+            texts = self.tokenizer.batch_decode(rows, skip_special_tokens=True)
+            return [Parsed("", text, []) for text in texts]
+        requests = [Request(tuple(prompt)) for prompt in encoded[TOKENS].tolist()]
+        return [
+            self.parse(request, as_outputs(self.tokenizer, request, row))
+            for request, row in zip(requests, rows, strict=True)
+        ]
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Generate a response to each text, or compute the logits of token ids."""
@@ -169,6 +237,9 @@ class LanguageModel(TextGenerator):
 
     def generate(self, requests: Sequence[Request]) -> list[str]:
         """Return the text of each response, and warn about those that are cut off."""
+        return [response.text for response in self._generate(requests)]
+
+    def _generate(self, requests: Sequence[Request]) -> list[Parsed]:
         responses = self.run_requests(requests)
         num_cut = sum(outputs[-1].finish_reason == "length" for outputs in responses)
         if num_cut and self.applies_template:
@@ -177,7 +248,7 @@ class LanguageModel(TextGenerator):
                 "longer ones with --use max_tokens=N.",
                 *(num_cut, len(responses), self.default_max_tokens),
             )
-        return ["".join(output.text for output in outputs) for outputs in responses]
+        return [self.parse(*each) for each in zip(requests, responses, strict=True)]
 
     def encode(self, texts: list[str]) -> Any:
         """Pad the prompts for `generate`, without changing the tokenizer that threads share."""

@@ -23,6 +23,7 @@ from coterie.serving.models.torch_model import OUTPUT
 from coterie.serving.outputs.class_predictions import Prediction
 
 BATCH_SIZE = 256
+REASONING = "reasoning"
 
 
 def predict_chats(
@@ -44,7 +45,7 @@ def predict_chats(
         origin = {"file": file.name} if len(files) > 1 else {}
         for place, record in records:
             with reading(file), naming_place(place):
-                row = _id_of(record, id_column) | origin
+                row = _id_of(record, id_column, model) | origin
                 for chat, fields in parse_prompts(place, record, options):
                     rows.append((row, chat, _request(model, chat, file.path.parent)))
                     unused |= fields
@@ -53,12 +54,14 @@ def predict_chats(
     predictions = []
     for start in range(0, len(rows), BATCH_SIZE):
         batch = rows[start : start + BATCH_SIZE]
-        texts = model.respond([request for _, _, request in batch])
-        for (row, chat, _), text in zip(batch, texts, strict=True):
+        responses = model.respond([request for _, _, request in batch])
+        for (row, chat, _), (reasoning, text, _) in zip(batch, responses, strict=True):
             has_space = model.starts_with_space and (
                 len(chat.messages) > 1 or model.applies_template
             )
-            predictions.append({**row, OUTPUT: text.removeprefix(" ") if has_space else text})
+            thought = {REASONING: reasoning} if model.always_separates_reasoning else {}
+            answer = text.removeprefix(" ") if has_space else text
+            predictions.append({**row, OUTPUT: answer, **thought})
     return predictions
 
 
@@ -92,10 +95,10 @@ def _has_prompts(records: Records, options: ChatOptions) -> bool:
     return False
 
 
-def _id_of(record: object, column: str) -> Prediction:
+def _id_of(record: object, column: str, model: LanguageModel) -> Prediction:
     if not column:
         return {}
-    if column in (OUTPUT, "file"):
+    if column in (OUTPUT, "file") or (column == REASONING and model.always_separates_reasoning):
         raise JobError(f"The predictions have their own column {column}. Rename the ID column.")
     for name, value in record.items() if isinstance(record, dict) else ():
         if field_name(name) == field_name(column):

@@ -39,7 +39,16 @@ from coterie.stages.generation.check import check_generation
 from coterie.stages.pool import AgentPool
 from coterie.transport.control.port_forwarder import cancel_all
 
-USE_KEYS = frozenset({"chat_template", "columns", "max_tokens", "template_options", "tokenizer"})
+USE_KEYS = frozenset(
+    {
+        "chat_template",
+        "columns",
+        "max_tokens",
+        "separate_reasoning",
+        "template_options",
+        "tokenizer",
+    }
+)
 
 OpenPool = Callable[[], AbstractAsyncContextManager[AgentPool]]
 
@@ -54,11 +63,15 @@ class SplitLanguageModel(LanguageModel):
         return self.text_outputs(self.generate(requests))
 
     def chat_request(
-        self, messages: Sequence[Message], tools: Tools = None, folder: Path | None = None
+        self,
+        messages: Sequence[Message],
+        tools: Tools = None,
+        folder: Path | None = None,
+        options: Mapping[str, Any] | None = None,
     ) -> Request:
         if images_of(check_messages(messages)):
             raise JobError(unsupported("serve-split/images"))
-        return super().chat_request(messages, tools)
+        return super().chat_request(messages, tools, None, options)
 
 
 class GenerationService:
@@ -161,6 +174,7 @@ def _describe(
         applies_template=bool(tokenizer.chat_template)
         if use.chat_template is None
         else use.chat_template,
+        separates_reasoning=use.separate_reasoning,
         _engine=[engine],
     )
     return model, engine

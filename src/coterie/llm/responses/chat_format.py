@@ -1,0 +1,132 @@
+"""What a served model's chat template says about its responses. Each fact is found only once."""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property, lru_cache
+from typing import Any
+
+from coterie.llm.chat_responses import reasoning_of
+from coterie.llm.chat_template import (
+    QUESTION,
+    REASONED_RESPONSE,
+    REASONING_FIELDS,
+    ChatTemplate,
+    Message,
+    Tools,
+    check_messages,
+)
+from coterie.llm.generation.request import Request
+from coterie.llm.responses.cursor import pieces
+from coterie.llm.responses.find_markup import find_markup, find_sections, lists_tools
+from coterie.llm.responses.markup import NAME, CallFormat, Markup
+from coterie.llm.responses.request_options import (
+    ReasoningControls,
+    check_request_options,
+    find_controls,
+    split_settings,
+)
+from coterie.llm.template_options import bind_options
+from coterie.llm.tool_calls import PROBE_CALL, PROBE_TOOL
+
+Options = Mapping[str, Any] | None
+
+MAX_CACHED_OPTIONS = 32
+NUM_LAST_TOKENS = 48  # enough for the markers that end a prompt, even with one token per byte
+
+
+class ChatFormat:
+    """The markup of a model's responses, and the options that a request can set."""
+
+    def __init__(self, tokenizer: Any, end_tokens: Collection[int]) -> None:
+        self._tokenizer, self._end_tokens = tokenizer, end_tokens
+        self._template = ChatTemplate(tokenizer)
+        # These take options as JSON.
+        self._sections = lru_cache(MAX_CACHED_OPTIONS)(
+            lambda text: find_sections(self._template.with_variables(json.loads(text)))
+        )
+        self._check = lru_cache(MAX_CACHED_OPTIONS)(
+            lambda text: check_request_options(tokenizer, json.loads(text))
+        )
+
+    def tokenizer_with(self, options: Options) -> Any:
+        """Return a tokenizer whose template has a request's options."""
+        if not options:
+            return self._tokenizer
+        bind_options(tokenizer := copy.copy(self._tokenizer), options)
+        return tokenizer
+
+    @cached_property
+    def calls(self) -> CallFormat | None:
+        """The format of tool calls, or None if the template has none that can be parsed."""
+        return find_markup(self._template, self._end_tokens).calls
+
+    @cached_property
+    def special_tokens(self) -> dict[int, str]:
+        """The tokens that are left out of generated text."""
+        added = self._tokenizer.added_tokens_decoder
+        return {number: token.content for number, token in added.items() if token.special}
+
+    @cached_property
+    def hides_thought_markers(self) -> bool:
+        """Whether the text of a response would not show where its reasoning ends."""
+        thought = self._sections("{}").thought
+        return thought is not None and pieces(thought.closing)[0] in self.special_tokens.values()
+
+    def markup(self, request: Request, options: Options = None) -> Markup:
+        """Return the markup of the response to a request that was made with these options."""
+        end = self._tokenizer.decode(
+            list(request.prompt[-NUM_LAST_TOKENS:]), clean_up_tokenization_spaces=False
+        )
+        sections = self._sections(json.dumps(dict(options or {})))
+        return replace(sections, calls=self.calls).after(end)
+
+    def options(self, effort: str | None, kwargs: Options) -> dict[str, Any]:
+        """Return the template's options for a request, or raise `InvalidRequest`."""
+        effort, thinks, others = split_settings(effort, kwargs)
+        self._check(json.dumps(others))
+        if effort is None and thinks is None:
+            return others
+        return self._controls.options(effort, thinks) | others
+
+    def conversation(self, messages: object, tools: Tools) -> tuple[list[Message], Tools]:
+        """Return checked messages and tools, in a form of which the template shows everything."""
+        checked = [*map(self._with_reasoning, check_messages(messages))]
+        if not tools or self._lists_tools or self.calls is None:
+            return checked, tools
+        # DeepSeek's templates write calls, but leave it to the system message to list the tools.
+        first, text = checked[0], _describe_tools(tools, self.calls)
+        if first["role"] == "system":
+            return [{**first, "content": f"{first['content']}\n\n{text}"}, *checked[1:]], None
+        return [{"role": "system", "content": text}, *checked], None
+
+    def _with_reasoning(self, message: Message) -> Message:
+        """Put a response's reasoning into every field in which a template may look for it."""
+        if message["role"] != "assistant" or not (reasoning := reasoning_of(message)):
+            return message
+        if message["content"] and "tool_calls" in message and self._has_one_text_before_calls:
+            reasoning, message = f"{reasoning}\n\n{message['content']}", {**message, "content": ""}
+        return {**message, **dict.fromkeys(REASONING_FIELDS, reasoning)}
+
+    @cached_property
+    def _has_one_text_before_calls(self) -> bool:
+        both = {**REASONED_RESPONSE, "tool_calls": [PROBE_CALL]}
+        return not self._template.probe([QUESTION, both], [PROBE_TOOL])
+
+    @cached_property
+    def _lists_tools(self) -> bool:
+        return lists_tools(self._template)
+
+    @cached_property
+    def _controls(self) -> ReasoningControls:
+        return find_controls(self._template, self._sections("{}"))
+
+
+def _describe_tools(tools: Sequence[Mapping[str, Any]], calls: CallFormat) -> str:
+    listed = "\n".join(json.dumps(tool.get("function", tool), ensure_ascii=False) for tool in tools)
+    middle = calls.middle.replace(NAME, "NAME")
+    example = f'{calls.opening}NAME{middle}{{"KEY": "VALUE"}}{calls.closing}'
+    return f"You can call these tools:\n{listed}\n\nWrite a call in this form:\n{example.strip()}"
