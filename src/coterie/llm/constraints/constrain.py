@@ -1,0 +1,142 @@
+"""Gives a request the grammar that enforces its response format, tools and tool choice."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from coterie.llm.constraints.arguments import arguments
+from coterie.llm.constraints.lark import Grammar
+from coterie.llm.constraints.matcher import Vocabulary, vocabulary_of
+from coterie.llm.constraints.response import ResponseGrammar
+from coterie.llm.constraints.rules import OutputRules, Unenforceable
+from coterie.llm.constraints.schema import DEFINITIONS, Schema, as_mapping, enforceable
+from coterie.llm.generation.request import InvalidRequest, Request
+from coterie.llm.responses.markup import Markup
+
+MAX_TOOLS = 256
+MAX_GRAMMAR_BYTES = 1_000_000
+_OBJECT_KEYWORDS = {"type", "properties", "required", "$defs"}
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+def constrained(
+    request: Request, rules: OutputRules, markup: Markup, tokenizer: Any, end_tokens: Collection[int]
+) -> Request:
+    """Return a request whose response follows the rules. This can block for a few seconds.
+
+    Raises:
+        InvalidRequest: If the rules cannot be enforced.
+    """
+    if markup.calls is None:
+        if rules.must_call:
+            raise InvalidRequest(
+                "The model's chat template has no format for tool calls, so a call cannot be "
+                "required. Remove `tool_choice`, or give the model a template with tools.",
+                "tool_choice",
+            )
+        rules = replace(rules, tools=())
+    if rules.is_free:
+        return request
+    if rules.must_call:
+        rules = replace(rules, schema=None)
+    with _blaming("tools" if rules.schema is None else "response_format", _subject(rules)):
+        if len(rules.functions) > MAX_TOOLS:
+            raise Unenforceable(f"There are more than {MAX_TOOLS} tools. Send fewer.")
+        grammar = _checked_grammar(vocabulary_of(tokenizer, end_tokens), rules, markup)
+    return replace(request, constraint=grammar)
+
+
+def _subject(rules: OutputRules) -> str:
+    if rules.schema is None:
+        return "The schemas of the tools"
+    return "The schemas of the response and the tools" if rules.tools else "The response's schema"
+
+
+@contextmanager
+def _blaming(parameter: str, subject: str) -> Iterator[None]:
+    try:
+        yield
+    except Unenforceable as error:
+        raise InvalidRequest(f"{subject} cannot be enforced. {error}", parameter) from None
+
+
+def _checked_grammar(vocabulary: Vocabulary, rules: OutputRules, markup: Markup) -> str:
+    """Return the first grammar that compiles. Tools that are not strict need not be exact."""
+    with _blaming("response_format", "The response's schema"):
+        schema = None if rules.schema is None else enforceable(rules.schema)
+    exact = {each["name"]: _tool_schema(each) for each in rules.functions}
+    lax = {f["name"]: _outline(f) for f in rules.functions if not f.get("strict")}
+    attempts = [(exact, True), (exact, False), (exact | lax, False)]
+    failure = Unenforceable(f"The grammar exceeds {MAX_GRAMMAR_BYTES:,} bytes. Send fewer tools.")
+    for schemas, is_native in attempts:
+        grammar, tools = Grammar(vocabulary), {}
+        for function in rules.functions:
+            assert markup.calls is not None
+            name, calls = function["name"], markup.calls
+            calls = calls if is_native else replace(calls, syntax="json")
+            tools[name] = arguments(grammar, calls, schemas[name], function.get("parameters"))
+        text = ResponseGrammar(grammar, markup, rules, tools).text(schema)
+        if len(text) > MAX_GRAMMAR_BYTES:
+            continue
+        try:
+            vocabulary.check(text)
+        except Unenforceable as error:
+            failure = error
+            continue
+        if schemas != exact:
+            _warn_once("the tools", str(failure))
+        return text
+    raise failure
+
+
+def _tool_schema(function: Mapping[str, Any]) -> Schema:
+    name, parameters = function["name"], function.get("parameters")
+    with _blaming("tools", f"The schema of the tool {name!r:.100}"):
+        try:
+            return _of_arguments(enforceable({} if parameters is None else parameters))
+        except Unenforceable as error:
+            if function.get("strict"):
+                raise
+            _warn_once(f"the tool {name!r:.100}", str(error))
+            return _outline(function)
+
+
+def _of_arguments(schema: Schema) -> Schema:
+    """Narrow a schema to objects. Unless it allows further arguments explicitly, there are none."""
+    if schema.keys() == {"$ref", "$defs"}:
+        target = schema["$defs"][schema["$ref"].removeprefix(DEFINITIONS)]
+        schema = {**as_mapping(target), "$defs": schema["$defs"]}
+    if "object" not in schema.get("type", "object"):
+        raise Unenforceable("Arguments are always an object. Set its `type` to `object`.")
+    is_declared = {*schema.get("required", ())} <= schema.get("properties", {}).keys()
+    is_closed = is_declared and schema.keys() <= _OBJECT_KEYWORDS
+    return {**schema, "type": "object"} | ({"additionalProperties": False} if is_closed else {})
+
+
+def _outline(function: Mapping[str, Any]) -> Schema:
+    """Return a schema that keeps only the names of the arguments, and their simple types."""
+    try:
+        parameters = function["parameters"]
+        declared = {
+            name: {"type": each["type"]} if "type" in as_mapping(each) else {}
+            for name, each in parameters["properties"].items()
+        }
+        outline = {"properties": declared, "required": parameters.get("required", [])}
+        return _of_arguments(enforceable(outline))
+    except (Unenforceable, LookupError, TypeError, AttributeError):
+        return {"type": "object"}
+
+
+@functools.lru_cache(256)
+def _warn_once(subject: str, reason: str) -> None:
+    _LOGGER.warning(
+        "Only the names and types of the arguments are enforced for %s, because `strict` is not "
+        "set and the full schema cannot be enforced. %s",
+        *(subject, reason),
+    )
