@@ -12,11 +12,11 @@ import jsonschema
 import numpy as np
 import transformers
 from pydantic import BaseModel, ConfigDict, Field
-from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
+from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers
 
 from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.matcher import vocabulary_of
-from coterie.llm.generation.request import Output, Request, Sampling
+from coterie.llm.generation.request import GenerationError, Output, Request, Sampling
 from coterie.llm.generation.sampling import sample_output
 from coterie.llm.generation.text import TextStream
 from coterie.llm.responses.parser import ResponseParser
@@ -41,16 +41,23 @@ def sentencepiece_tokenizer(special=(), added=(), words=()):
     pieces += [word.replace(" ", "▁") for word in (*map(chr, range(33, 127)), *WORDS, *words)]
     vocabulary = {piece: n for n, piece in enumerate(dict.fromkeys(pieces))}
     core = Tokenizer(models.BPE(vocabulary, [], unk_token="<unk>", byte_fallback=True))
-    core.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    core.normalizer = normalizers.Sequence(
+        [normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")]
+    )
     core.decoder = decoders.Sequence(
-        [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1)]
+        [
+            decoders.Replace("▁", " "),
+            decoders.ByteFallback(),
+            decoders.Fuse(),
+            decoders.Strip(" ", 1),
+        ]
     )
     return _wrapped(core, ["<unk>", *special], added)
 
 
 def _wrapped(core, special, added):
     core.add_special_tokens([END, "<|pad|>", *special])
-    core.add_tokens([*added])
+    core.add_tokens([AddedToken(text, normalized=False) for text in added])
     return transformers.PreTrainedTokenizerFast(tokenizer_object=core, eos_token=END)
 
 
@@ -117,8 +124,6 @@ class Generator:
 
     def accepts(self, text):
         """Return whether the grammar allows this as a whole response."""
-        from coterie.llm.generation.request import GenerationError
-
         tokens = self.tokenizer.encode(text + END, add_special_tokens=False)
         try:
             self.vocabulary.matcher(self.request.constraint, tokens)
@@ -132,7 +137,9 @@ class Generator:
         request = replace(self.request, sampling=Sampling(seed=seed))
         stream, tokens, outputs = TextStream(self.tokenizer, request), [], []
         while len(tokens) < max_tokens:
-            token = sample_output(self.logits_V, request.sampling, tokens, 0, None, matcher.allowed)[0]
+            token = sample_output(
+                self.logits_V, request.sampling, tokens, 0, None, matcher.allowed
+            )[0]
             assert token < len(self.tokenizer)
             if token in self.end_tokens:
                 outputs.append(Output(token, stream.finish(), "stop"))
@@ -143,8 +150,8 @@ class Generator:
         return None
 
     def read(self, outputs):
-        parser = ResponseParser(self.markup, self.rules.tools)
-        return ResponseReader(parser, self.special).read(outputs)
+        parser = ResponseParser(self.markup, self.rules.tools, None, self.rules.schema is not None)
+        return ResponseReader(parser, self.special, self.end_tokens).read(outputs)
 
     def check(self, seeds):
         """Assert that each response follows the rules, and return the responses that ended."""

@@ -145,7 +145,9 @@ class _Compiler:
 
     def _keyword_argument(self, key: str, schema: Any) -> str:
         """Allow any JSON value, and Python's spelling of constants."""
-        values = [self._grammar.json({**as_mapping(schema), "$defs": self._schema.get("$defs", {})})]
+        values = [
+            self._grammar.json({**as_mapping(schema), "$defs": self._schema.get("$defs", {})})
+        ]
         with suppress(_NeedsJson):
             options = [*self._options(schema)]
             values += ['"True"', '"False"'] * ({"type": "boolean"} in options)
@@ -194,7 +196,9 @@ class _Compiler:
         colon, extra = self._grammar.terminal("/: ?/"), node.get("additionalProperties")
 
         def member(key: str, schema: Any) -> str:
-            return f"{quote(key if self._is_bare else json.dumps(key))} {colon} {self._value(schema)}"
+            return (
+                f"{quote(key if self._is_bare else json.dumps(key))} {colon} {self._value(schema)}"
+            )
 
         has_properties = node.get("properties") or node.get("required")
         if extra is False or (has_properties and extra is None):

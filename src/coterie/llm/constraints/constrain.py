@@ -26,7 +26,11 @@ _LOGGER = logging.getLogger("coterie.serving")
 
 
 def constrained(
-    request: Request, rules: OutputRules, markup: Markup, tokenizer: Any, end_tokens: Collection[int]
+    request: Request,
+    rules: OutputRules,
+    markup: Markup,
+    tokenizer: Any,
+    end_tokens: Collection[int],
 ) -> Request:
     """Return a request whose response follows the rules. This can block for a few seconds.
 

@@ -51,7 +51,9 @@ class Vocabulary:
         added = tokenizer.added_tokens_decoder
         self.visible = [token for token in self.special.values() if not added[token].special]
         # A normalizer can add a space to a token, which would become a part of a raw string.
-        self.altered = {n for text, n in self.special.items() if tokenizer.convert_ids_to_tokens(n) != text}
+        self.altered = {
+            n for text, n in self.special.items() if tokenizer.convert_ids_to_tokens(n) != text
+        }
         texts = map(re.escape, sorted(self.special, key=len, reverse=True))
         self._special_pattern = re.compile(f"({'|'.join(texts) or '(?!)'})")
         self._compiled = functools.lru_cache(MAX_GRAMMARS)(

@@ -47,7 +47,9 @@ class ResponseGrammar:
         is_sectioned = bool(markup.answer_opening)
         opening = self._literal(markup.answer_opening.lstrip(), PADDING) if is_sectioned else ""
         if not self._rules.must_call:
-            options.append(f"{opening} {self._free_text() if schema is None else self._json(schema)}")
+            options.append(
+                f"{opening} {self._free_text() if schema is None else self._json(schema)}"
+            )
         if markup.calls and self._tools:
             options.append(self._calls(markup.calls, follows_text=schema is None))
         return self._grammar.text(f"{self._reasoning()} {either(options)}")
@@ -81,7 +83,9 @@ class ResponseGrammar:
 
     def _free_text(self) -> str:
         thought = self._thought
-        end = pieces(thought.closing)[0] if thought and self._markup.answer_opening else self._marker
+        end = (
+            pieces(thought.closing)[0] if thought and self._markup.answer_opening else self._marker
+        )
         text, tokens = self._text_parts(end, "", self._other_starts())
         text = self._grammar.terminal(text)
         return f"{_repeated(text, tokens)} {text}"

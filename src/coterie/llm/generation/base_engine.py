@@ -138,7 +138,15 @@ class BaseEngine(ABC):
         elif response.matcher is not None:
             response.matcher.advance(sampled.token)
         num_cached = min(sequence.num_reused, len(response.request.prompt))
-        return Output(sampled.token, text, reason, sampled.logprob, sampled.top, num_cached)
+        return Output(
+            sampled.token,
+            text,
+            reason,
+            sampled.logprob,
+            sampled.top,
+            num_cached,
+            stop=response.text.stop,
+        )
 
     def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:
         request, stream = response.request, response.text

@@ -133,6 +133,7 @@ class Output:
     top_logprobs: tuple[tuple[int, float], ...] = ()  # the most likely token comes first
     num_cached_tokens: int = 0  # the prompt tokens that were reused from the KV cache
     prompt_logprobs: tuple[Sampled, ...] = ()  # of prompt[1:], in the first output of a request
+    stop: str = ""  # the stop string that has ended the response
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,8 @@ from coterie.config.chat_options import Vision
 from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.llm.chat_template import PLAIN_TEMPLATE
+from coterie.llm.constraints.constrain import constrained
+from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
@@ -160,6 +162,10 @@ class LanguageModel(TextGenerator):
     def markup(self, request: Request, options: Options = None) -> Markup:
         """Return how the response to a chat request marks its thoughts and calls."""
         return self.chat_format.markup(request, options)
+
+    def constrained(self, request: Request, rules: OutputRules, markup: Markup | None) -> Request:
+        """Return a request whose response follows the rules. This can block for seconds."""
+        return constrained(request, rules, markup or Markup(), self.tokenizer, self.end_tokens)
 
     def reader(
         self,
