@@ -246,6 +246,19 @@ def test_the_licence_of_a_base_on_the_hub_is_downloaded(monkeypatch):
     assert not (snapshot / "pytorch_model.bin").exists()
 
 
+def test_an_adapter_that_peft_does_not_load_is_neither_exported_nor_opened(monkeypatch):
+    save_family("qwen3", BASE)
+    write_run().save_pretrained("adapter")
+    monkeypatch.setattr(
+        peft.PeftModel,
+        "load_adapter",
+        lambda *arguments, **options: SimpleNamespace(missing_keys=[]),
+    )
+    assert "Export it with --merge" in " ".join(export("tuned").output.split())
+    with pytest.raises(JobError, match="PEFT does not load"):
+        coterie.load("adapter")
+
+
 def test_a_layer_that_scales_its_weight_is_not_merged():
     class Scaled(torch.nn.Linear):
         def forward(self, inputs):

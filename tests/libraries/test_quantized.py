@@ -137,6 +137,16 @@ def test_a_table_in_several_parts_is_looked_up_without_a_copy(monkeypatch):
     assert torch.equal(torch.nn.functional.embedding(tokens, table), expected[tokens])
 
 
+@pytest.mark.parametrize("bits", [4, 8])
+def test_a_table_that_a_run_has_quantized_is_looked_up_without_a_copy(bits, monkeypatch):
+    monkeypatch.setattr(frozen, "CPU_SLICE_VALUES", 200)
+    table = frozen.freeze(torch.randn(20, 32), bits, torch.float32, torch.device("cpu"))
+    tokens, expected = torch.tensor([[19, 0, 7, 6]]), table.dense()
+    monkeypatch.delattr(FrozenWeight, "dense")
+    assert torch.equal(torch.nn.functional.embedding(tokens, table), expected[tokens])
+    assert torch.equal(table[-1, :], expected[-1])
+
+
 def test_peft_can_merge_into_compact_weights(tmp_path):
     model = adapted(load_base(spec_of(save_quantized("qwen3", "fp8-block", tmp_path)), "."))
     for weight in adapter_weights(model).values():

@@ -73,7 +73,7 @@ class _QuantizedMatrix:
         else:
             quantize, options = functional.quantize_4bit, {"quant_type": "nf4"}
             self._dequantize = functional.dequantize_4bit
-        self._width = values.shape[1]
+        self._width, self._slice_length = values.shape[1], slice_length(values.shape[1], device)
         # Flat slices keep the blocks aligned, whatever the width of the matrix is.
         self._slices = [
             quantize(rows.to(device).float().flatten(), blocksize=QUANTIZATION_BLOCK, **options)
@@ -87,6 +87,15 @@ class _QuantizedMatrix:
         for _, state in moved._slices:
             state.to(device)
         return moved
+
+    def rows(self, numbers: Tensor) -> Tensor:
+        values = numbers.new_empty((len(numbers), self._width), dtype=torch.float32)
+        slice_numbers = numbers // self._slice_length
+        for index in set(slice_numbers.tolist()):
+            is_inside = slice_numbers == index
+            whole = self._dequantize(*self._slices[index]).reshape(-1, self._width)
+            values[is_inside] = whole[numbers[is_inside] % self._slice_length]
+        return values
 
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
         for codes, state in self._slices:

@@ -40,7 +40,7 @@ class ScaledCodes:
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
         """Yield consecutive groups of rows."""
         numbers = torch.arange(len(self.codes), device=self.codes.device)
-        for chosen in numbers.split(slice_length(self.shape[1], self.codes.device)):
+        for chosen in torch.split(numbers, slice_length(self.shape[1], self.codes.device)):
             yield self.rows(chosen).to(dtype)
 
     def rows(self, numbers: Tensor) -> Tensor:
@@ -53,7 +53,7 @@ class ScaledCodes:
         scales = self.scales.index_select(0, numbers // height).float()
         num_whole = num_columns // width
         whole, rest = values[:, : num_whole * width], values[:, num_whole * width :]
-        whole.unflatten(1, (num_whole, width)).mul_(scales[:, :num_whole, None])
+        torch.unflatten(whole, 1, (num_whole, width)).mul_(scales[:, :num_whole, None])
         rest.mul_(scales[:, -1:])
         return values if self.factor == 1 else values.mul_(self.factor)
 

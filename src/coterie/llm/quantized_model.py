@@ -64,7 +64,8 @@ def load_quantized(source: ModelSource, dtype: torch.dtype, *, is_compact: bool 
     model, weights = empty_model(source, dtype), open_weights(source)
     check_stored(model, weights.index)
     compute_buffers(model, {*model.buffers()})
-    state, loaded = model.state_dict(keep_vars=True), {}
+    state = model.state_dict(keep_vars=True)
+    loaded: dict[Tensor, Tensor] = {}
     for group in stored_groups(model, weights.index):
         for name, values in group.load(model, weights.read).items():
             empty = state[name]
@@ -94,7 +95,8 @@ def stored_bits(source: ModelSource, model: Any) -> dict[Tensor, float]:
         index = open_weights(source).index
     except JobError:
         return dict.fromkeys(_usually_quantized(model, quantization), bits)
-    state, found = model.state_dict(keep_vars=True), {}
+    state = model.state_dict(keep_vars=True)
+    found: dict[Tensor, float] = {}
     for group in stored_groups(model, index):
         if group.packed:
             # Checkpoints in FP8 can hold their experts in 4 bits.
@@ -109,7 +111,7 @@ def _usually_quantized(model: Any, quantization: Quantization) -> list[Tensor]:
     """Return the parameters that transformers would quantize in this format."""
     layers = [layer for block in blocks_of(model) for layer in block.modules()]
     matrices: list[Tensor] = [layer.weight for layer in layers if isinstance(layer, nn.Linear)]
-    stacks = [
+    stacks: list[Tensor] = [
         each
         for layer in layers
         for each in layer.parameters(recurse=False)

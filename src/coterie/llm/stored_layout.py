@@ -95,10 +95,11 @@ class StoredGroup:
 
         Converting the positions of the values shows where each one comes from.
         """
+        # Position 0 is left free for the zeros with which a conversion may pad.
         sizes = [each.numel() for each in members.values()]
 
         def split(flat: Tensor) -> dict[str, Tensor]:
-            parts = zip(members.items(), flat[1:].split(sizes), strict=True)  # 0 is for padding
+            parts = zip(members.items(), torch.split(flat[1:], sizes), strict=True)
             return {name: part.view(like.shape) for (name, like), part in parts}
 
         values = torch.cat([torch.zeros(1), *(each.flatten().float() for each in members.values())])

@@ -88,12 +88,18 @@ def apply_adapter(base: nn.Module, folder: Path) -> nn.Module:
     except (ValueError, RuntimeError, TypeError, KeyError) as error:
         raise adapter_mismatch(folder, f"{quoted(error):.300}") from error
     # PEFT only warns about weights that it could not place, and then acts as the base model.
-    expected = set(peft.get_peft_model_state_dict(module, save_embedding_layers=False))
+    loaded = peft.get_peft_model_state_dict(module, save_embedding_layers=False)
+    expected = set(loaded)
     # An adapter may also replace weights of the base model, such as resized embeddings.
     if unused := stored - expected - module.state_dict().keys():
         unused -= set(peft.get_peft_model_state_dict(module, save_embedding_layers=True))
     if differing := (expected - stored) | unused:
         raise adapter_mismatch(folder, f"only one of them has {min(differing)}")
+    # In some families, PEFT renames the stored weights so that they fit no layer.
+    with safe_open(folder / ADAPTER_WEIGHTS_FILE, framework="pt") as file:
+        for name in sorted(name for name in loaded if ".lora_A." in name):
+            if not torch.equal(loaded[name], file.get_tensor(name).to(loaded[name])):
+                raise adapter_mismatch(folder, f"PEFT does not load {name}")
     return module.eval()
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.adapter_folder import PEFT_PREFIX, apply_adapter
 from coterie.data.pretrained.model_files import ADAPTER_WEIGHTS_FILE
-from coterie.errors import JobError, quoted
+from coterie.errors import JobError
 from coterie.llm.description import text_model
 from coterie.llm.export.merge import MERGE_TOLERANCE
 
@@ -124,7 +124,7 @@ def save_adapter(model: Any, named: Any, rename: Rename, folder: Path) -> Any:
     try:
         opened = apply_adapter(named, folder)
     except JobError as error:
-        raise _not_restored(named, f"{quoted(error):.300}") from error
+        raise _not_restored(named, "it does not load every weight") from error
     found = lora_layers_of(opened)
     for name in sorted({*trained, *found}):
         if not _are_equal(trained.get(name, []), found.get(name, [])):

@@ -85,7 +85,8 @@ class ModelWriter:
 
     def write(self, folder: Path) -> dict[str, TensorInfo]:
         """Write the weights and their index, and return the type and shape of every tensor."""
-        files, index = self._names_by_file(), {}
+        files = self._names_by_file()
+        index: dict[str, TensorInfo] = {}
         for file, names in files.items():
             spool = LocalFile.temporary(folder)
             tensors = TensorFiles(
