@@ -23,7 +23,7 @@ FLOAT16_MAX_EXPONENT = 15
 # Scaled into float16's range, a bfloat16 weight is exact unless it is 2**31 times smaller than the
 # largest. Its error is then far below float32's rounding of the sum that it is added to.
 MAX_SCALED_ERROR = 2.0**-25
-FEW_ROWS = 16  # Up to here, BLAS is faster with the weights as the left operand.
+FEW_ROWS = 16  # Up to here, BLAS is faster with contiguous weights as the left operand.
 SLICE_VALUES = 1 << 23  # Packing needs a float32 copy, so larger matrices are packed in slices.
 CHECKED_ROWS = 256  # at a time, so that the check needs no second copy of a matrix
 
@@ -194,7 +194,7 @@ def _joined(weights: Sequence[Tensor]) -> Tensor:
 
 def _float32_product(weight_OI: Tensor) -> Product:
     def product(rows_TI: Tensor) -> Tensor:
-        if 1 < rows_TI.shape[0] <= FEW_ROWS:
+        if 1 < rows_TI.shape[0] <= FEW_ROWS and weight_OI.is_contiguous():
             return weight_OI.mm(rows_TI.t()).t().contiguous()
         return nn.functional.linear(rows_TI, weight_OI)
 

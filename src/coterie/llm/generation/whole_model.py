@@ -231,6 +231,8 @@ def _example(module: Any, num_prompt: int, limits: Limits) -> Example:
             output_logits=True,
             return_dict_in_generate=True,
         )
+        if output.logits is None:
+            raise ValueError("its `generate` returns no logits")
         return Example(tuple(output.sequences[0, :-1].tolist()), torch.cat(output.logits))
     except Exception as error:
         raise UnsupportedModel(
