@@ -23,7 +23,7 @@ from torch.utils.checkpoint import checkpoint
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
 from coterie.llm.attention import is_packed, use_packed_attention
-from coterie.llm.cache_size import cache_name
+from coterie.llm.cache_size import cache_name, window_of
 from coterie.llm.model import adapter_weights
 from coterie.llm.skeleton import empty_model
 from coterie.llm.tiny_copy import MAX_PARAMS
@@ -82,7 +82,7 @@ class CausalShard:
         self.model, self.shard = model, shard
         self.blocks = all_blocks[shard.start : shard.stop]
         self.device, self.dtype = torch.device(options.device), options.dtype
-        self.can_pack = is_packed(model)
+        self.can_pack, self._num_blocks = is_packed(model), len(all_blocks)
         self._base: Any = base_model(model)
         self._arguments = inspect.signature(self._base.forward).parameters
         self._cache_name = cache_name(self._base) or "cache"
@@ -172,11 +172,16 @@ class CausalShard:
         import transformers
 
         cache = transformers.DynamicCache(config=self._base.config)
-        own = {type(layer): layer for layer in cache.layers[self.shard.start : self.shard.stop]}
+        step = max(1, len(cache.layers) // self._num_blocks)  # A block may attend twice.
+        own = cache.layers[step * self.shard.start : step * self.shard.stop]
+        by_type = {type(layer): layer for layer in own}
+        by_window = {window_of(layer): layer for layer in own if window_of(layer)}
         # Masks are sized by the first layer of each kind, which may belong to another shard.
         for index, layer in enumerate(cache.layers):
-            if index not in self.shard.blocks:
-                cache.layers[index] = own.get(type(layer), layer)
+            if index // step not in self.shard.blocks:
+                cache.layers[index] = by_window.get(
+                    window_of(layer), by_type.get(type(layer), layer)
+                )
         return cache
 
     def random_input(self, num_tokens: int) -> Tensor:
