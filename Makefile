@@ -28,24 +28,25 @@ setup: $(READY)
 
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes" \
-		--ignore tests/libraries --ignore tests/engines
+		--ignore tests/libraries --ignore tests/engines --ignore tests/clients
 
 test-simulations: $(READY)
 	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal -m "not processes"
 
 # These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)
-	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
+	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries \
+		--ignore tests/clients --durations=20
 
 # Examples and failures with real processes, of features that quicker tests also cover.
 test-long: libraries
-	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --durations=5
+	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --ignore tests/clients --durations=5
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
 	$(LIBRARIES)/bin/python -m pytest tests/e2e/test_pool_recovery.py -q -k Generation
 
 test-all:
 	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \
-		test-long test-trackers test-ray test-flower test-containers
+		test-long test-trackers test-clients test-ray test-flower test-containers
 
 # Optional libraries get their own environments, so that the other tests run without them.
 # Each environment also sees the packages of .venv, which saves installing torch again.
@@ -71,6 +72,18 @@ test-trackers: libraries
 $(LIBRARIES)/.stamp: $(READY) constraints-libraries.txt
 	$(call extend_venv,$(LIBRARIES))
 	$(INSTALL_LIBRARIES) -e ".[libraries]"
+	touch $@
+
+# Real client libraries talk to a server. Add SERVE="MODEL [OPTIONS]" to try a real model.
+CLIENTS_VENV ?= .venv-clients
+.PHONY: test-clients
+test-clients: $(CLIENTS_VENV)/.stamp
+	CLIENTS_SERVE="$(SERVE)" $(CLIENTS_VENV)/bin/python -m pytest tests/clients -q -rs
+$(CLIENTS_VENV)/.stamp: $(READY) constraints-libraries.txt constraints-clients.txt
+	$(call extend_venv,$(CLIENTS_VENV))
+	$(CLIENTS_VENV)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt \
+		-c constraints-clients.txt -e ".[llm]" anthropic langchain langchain-openai "lm-eval[api]" \
+		openai-agents "pydantic-ai-slim[openai]"
 	touch $@
 
 # Add SPARK=pyspark to test Spark as well. It needs Java and half a gigabyte.
@@ -149,7 +162,7 @@ fmt: $(READY)
 	$(BIN)/ruff format $(SOURCES)
 
 clean:
-	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) $(FLOWER_VENV) $(TORCHFT_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LIBRARIES) $(CLIENTS_VENV) $(RAY_VENV) $(FLOWER_VENV) $(TORCHFT_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A pinned setuptools is installed first, so that the environment can be refreshed offline.

@@ -60,6 +60,8 @@ RENAMED = {
     "agents.process": "launch.agent_process",
     "serving.export_split": "serving.exports.export_language_model",
     "serving.exports.export_split": "serving.exports.export_language_model",
+    "serving.http.openai_api.api": "serving.http.client_apis",
+    "serving.http.openai_api.choices": "serving.http.generation.choices",
     "serving.generation.load": "serving.loading.load_engine",
     "serving.stages.generation_stage": "stages.generation.stage",
     "serving.stages.generation_wire": "stages.generation.wire",

@@ -7,7 +7,6 @@ import json
 import threading
 import time
 import warnings
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -24,12 +23,8 @@ from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.loading.open import open_model
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.replica import respond
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.data.calls import CallAnswerer, CallServer, send_part
 from tests.support.asgi import answer_of, ask
+from tests.support.failing_replicas import failing_replicas
 from tests.support.http_server import serving
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
@@ -178,7 +173,7 @@ def test_tool_calls_make_a_round_trip(client, chat, script):
 @pytest.mark.parametrize(
     "given",
     [
-        {"response_format": {"type": "json_object"}},
+        {"response_format": {"type": "yaml"}},
         {"tool_choice": "required"},
         {"temprature": 0},
         {"temperature": -1},
@@ -271,31 +266,6 @@ def test_a_replaced_model_ends_its_thread(folder, model):
     thread = app.model.async_engine._thread._thread
     app.replace_model(open_model(folder, device="cpu"))
     assert not thread.is_alive()
-
-
-@asynccontextmanager
-async def failing_replicas(apps, num_parts):
-    """Replicas behind real sockets, each of whose calls is lost after some parts."""
-    key, ready = CoordinatorKeys.make().join_key, asyncio.Queue()
-    server = CallServer(Admission(frozenset([key.agent_public])), lambda n, _: ready.put_nowait(n))
-
-    async def answer(app, frames):
-        parts = []
-        response = await respond(app, frames, parts.append)
-        for part in parts[:num_parts]:
-            send_part(part)
-        if len(parts) >= num_parts:
-            raise ConnectionError
-        return response
-
-    pool, tasks = ReplicaPool(server.call), []
-    for name, app in apps.items():
-        answerer = CallAnswerer(server.address, key, name)
-        tasks.append(asyncio.create_task(answerer.run(partial(answer, app))))
-        pool.join(await ready.get())
-    yield pool
-    await server.close()
-    await asyncio.gather(*tasks)
 
 
 @pytest.mark.parametrize("is_streamed", [True, False])

@@ -30,6 +30,7 @@ class Access:
 
     >>> Access().check({b"host": b"localhost:8080"})
     >>> Access("secret").check({b"authorization": b"Bearer secret"})
+    >>> Access("secret").check({b"x-api-key": b"secret"})
     """
 
     token: str = field(default="", repr=False)
@@ -65,10 +66,11 @@ class Access:
         """Raise `Refusal` if a request is not authorised."""
         if self.token:
             given, expected = headers.get(b"authorization", b""), f"Bearer {self.token}".encode()
-            if not compare_digest(given, expected):
+            key = headers.get(b"x-api-key", b"")  # Anthropic's clients send the token here.
+            if not (compare_digest(given, expected) or compare_digest(key, self.token.encode())):
                 raise Refusal(
                     401,
-                    f"The token is {'wrong' if given else 'missing'}. Send the header "
+                    f"The token is {'wrong' if given or key else 'missing'}. Send the header "
                     "Authorization: Bearer TOKEN, with the token of this server.",
                     [(b"www-authenticate", b"Bearer")],
                 )

@@ -22,13 +22,12 @@ from coterie.serving.figures import ServingFigures
 from coterie.serving.http import tf_serving, uploads
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
+from coterie.serving.http.client_apis import ClientApis
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
-from coterie.serving.http.openai_api.api import OpenAiApi
 from coterie.serving.http.response import (
-    EMBEDDINGS_PATH,
-    GENERATION_PATHS,
+    API_PATHS,
     OCTETS,
     Message,
     Receive,
@@ -166,15 +165,15 @@ class ServingApp:
         except Exception as error:
             raise _as_refusal(error) from error
 
-    async def _openai(
+    async def _client_api(
         self,
-        api: OpenAiApi,
+        api: ClientApis,
         path: str,
         headers: RequestHeaders,
         receive: Receive,
         emit: Emit | None = None,
     ) -> Response:
-        """Handle a POST request of the OpenAI API."""
+        """Handle a POST request of the OpenAI or Anthropic API."""
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
         try:
@@ -245,10 +244,10 @@ class ServingApp:
     def _all_routes(self, model: ServedModel) -> Routes:
         infer = partial(self._infer, OpenInference(model), model)
         predict = partial(self._predict_rows, model)
-        api = OpenAiApi(model, getattr(model, "async_engine", None), self._predict)
+        api = ClientApis(model, getattr(model, "async_engine", None), self._predict)
         routes = model_routes(model, infer, predict, self.limits.max_batch, self._is_live)
-        for path in (*GENERATION_PATHS, EMBEDDINGS_PATH):
-            routes[path] = {"POST": partial(self._openai, api, path)}
+        for path in API_PATHS:
+            routes[path] = {"POST": partial(self._client_api, api, path)}
         return routes | server_routes(
             model, self.limits.max_body_bytes, self._readiness, self._metrics, self._is_live
         )

@@ -10,15 +10,16 @@ from pydantic import TypeAdapter
 
 from coterie import __version__
 from coterie.data.arrays import TensorSpec
+from coterie.serving.http.client_apis import LANGUAGE_ROUTES
 from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model
-from coterie.serving.http.openai_api.parameters import (
-    ChatParameters,
-    CompletionParameters,
-    EmbeddingParameters,
-    Parameters,
+from coterie.serving.http.openai_api.parameters import EmbeddingParameters
+from coterie.serving.http.response import (
+    EMBEDDINGS_PATH,
+    MESSAGES_PATH,
+    MODELS_PATH,
+    TOKENIZER_PATH,
 )
-from coterie.serving.http.response import CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, MODELS_PATH
 from coterie.serving.http.table_responses import table_columns
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
 from coterie.serving.models.model import ServedModel, batching_of
@@ -26,9 +27,12 @@ from coterie.serving.outputs.class_predictions import PREDICTION, PROBABILITY
 
 SCHEMAS = "#/components/schemas/"
 _ERROR = {"type": "object", "properties": {"error": {"type": "string"}}, "required": ["error"]}
-_OPENAI_ERROR = {
-    **_ERROR,
-    "properties": {"error": {"type": "object", "required": ["message", "type", "param", "code"]}},
+_CLIENT_ERRORS = {
+    name: {**_ERROR, "properties": {"error": {"type": "object", "required": fields}}}
+    for name, fields in {
+        "OpenAiError": ["message", "type", "param", "code"],
+        "AnthropicError": ["message", "type"],
+    }.items()
 }
 _TENSOR = {
     "type": "object",
@@ -84,7 +88,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
     """Return the OpenAPI document for a server with this model."""
     request = TypeAdapter(InferRequest).json_schema(ref_template=f"{SCHEMAS}{{model}}")
     schemas = {**request.pop("$defs"), "InferRequest": request, "Error": _ERROR}
-    schemas |= {"OpenAiError": _OPENAI_ERROR} if _openai_paths(model) else {}
+    schemas |= _CLIENT_ERRORS if has_openai_api(model) else {}
     v2, v1 = f"/v2/models/{model.name}", f"/v1/models/{model.name}"
     infer = _request(
         "Predict with the Open Inference Protocol v2", {"$ref": f"{SCHEMAS}InferRequest"}
@@ -103,7 +107,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
                 "post": _request("Predict with the TensorFlow Serving API", _ROWS, reads_images)
                 | _responses({"type": "object"}, "400", "413", "503")
             },
-            **_openai_paths(model),
+            **_client_paths(model),
             v2: _read("Get the model's inputs and outputs"),
             f"{v2}/ready": _read("Check whether the model is ready"),
             f"{v2}/config": _read("Get the model's configuration in Triton's format"),
@@ -124,22 +128,27 @@ def can_chat(model: ServedModel) -> bool:
     return getattr(model, "async_engine", None) is not None
 
 
-def _openai_paths(model: ServedModel) -> dict[str, Any]:
-    """Describe the routes of the OpenAI API that this model supports."""
-    routes: dict[str, tuple[str, type[Parameters]]] = {}
-    if can_chat(model):
-        routes[CHAT_PATH] = "Respond to a conversation", ChatParameters
-        routes[COMPLETIONS_PATH] = "Continue a text", CompletionParameters
+def has_openai_api(model: ServedModel) -> bool:
+    """Check whether OpenAI's clients can use a served model."""
+    return can_chat(model) or embedding_model(model) is not None
+
+
+def _client_paths(model: ServedModel) -> dict[str, Any]:
+    """Describe the routes of the OpenAI and Anthropic APIs that this model supports."""
+    routes = {path: route[:2] for path, route in LANGUAGE_ROUTES.items() if can_chat(model)}
     if embedding_model(model) is not None:
-        routes[EMBEDDINGS_PATH] = "Compute the embeddings of texts", EmbeddingParameters
+        routes[EMBEDDINGS_PATH] = "Compute embeddings with the OpenAI API", EmbeddingParameters
     paths: dict[str, Any] = {}
     for path, (summary, parameters) in routes.items():
         schema = parameters.model_json_schema()
         if nested := schema.pop("$defs", None):
             schema["properties"]["stream_options"] = nested["StreamOptions"]
-        responses = _responses({"type": "object"}, "400", "413", "503", error="OpenAiError")
-        paths[path] = {"post": _request(f"{summary} with the OpenAI API", schema) | responses}
-    return paths and {**paths, MODELS_PATH: _read("List the model in OpenAI's format")}
+        error = "AnthropicError" if path.startswith(MESSAGES_PATH) else "OpenAiError"
+        responses = _responses({"type": "object"}, "400", "413", "503", error=error)
+        paths[path] = {"post": _request(summary, schema) | responses}
+    if can_chat(model):
+        paths[TOKENIZER_PATH] = _read("Get the tokenizer's special tokens")
+    return paths and {**paths, MODELS_PATH: _read("List the models in OpenAI's format")}
 
 
 _TOKEN = {"type": "http", "scheme": "bearer", "description": "Required if the server has a token."}
@@ -218,8 +227,16 @@ def describe_status(model: ServedModel) -> dict[str, Any]:
     status = {"error_code": "OK", "error_message": ""}
     versions = [{"version": model.version, "state": "AVAILABLE", "status": status}]
     # OpenAI's clients retrieve a model from the same path.
-    is_openai = can_chat(model) or embedding_model(model) is not None
-    return {"model_version_status": versions, **(describe_for_openai(model) if is_openai else {})}
+    entry = describe_for_openai(model) if has_openai_api(model) else {}
+    return {"model_version_status": versions, **entry}
+
+
+def describe_tokenizer(model: ServedModel) -> dict[str, Any]:
+    """Return the body for `GET /tokenizer_info`."""
+    tokenizer = getattr(model, "tokenizer", None)
+    return {
+        name: getattr(tokenizer, name, None) for name in ("bos_token", "eos_token", "pad_token")
+    }
 
 
 def describe_for_openai(model: ServedModel) -> dict[str, Any]:

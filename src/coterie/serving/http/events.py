@@ -9,9 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import orjson
+
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.response import (
     GENERATION_PATHS,
+    MESSAGES_PATH,
+    RESPONSES_PATH,
     WRITE_AT_ONCE,
     Message,
     Receive,
@@ -36,9 +40,19 @@ HEADERS = (
 KEEP_ALIVE, KEEP_ALIVE_S = b": keep-alive\n\n", 10.0
 
 
-def event(data: bytes) -> bytes:
+def event(data: bytes, name: str = "") -> bytes:
     """Format one line of data as a server-sent event."""
-    return b"data: %b\n\n" % data
+    return b"%bdata: %b\n\n" % (f"event: {name}\n".encode() if name else b"", data)
+
+
+def error_event(body: bytes, path: str, num_events: int) -> bytes:
+    """Format the body of an error as the last event of a path's stream."""
+    if path.endswith(RESPONSES_PATH):
+        # The API documents a flat event, but OpenAI's own client raises only for a nested error.
+        error = orjson.loads(body)["error"]
+        flat = {**error, "type": "error", "sequence_number": num_events, "error": error}
+        return event(orjson.dumps(flat), "error")
+    return event(body, "error" if path.endswith(MESSAGES_PATH) else "")
 
 
 async def send_with_events(
@@ -52,7 +66,7 @@ async def send_with_events(
     if EMIT in scope or not scope["path"].rstrip("/").endswith(GENERATION_PATHS):
         await send_or_refuse(respond(scope, receive), scope, figures, receive, send)
         return
-    stream = _EventStream(send)
+    stream = _EventStream(send, scope["path"].rstrip("/"))
     scope = {**scope, EMIT: stream.emit, WRITE_AT_ONCE: None}
     try:
         await send_or_refuse(respond(scope, receive), scope, figures, receive, stream.send)
@@ -63,14 +77,16 @@ async def send_with_events(
 class _EventStream:
     """Writes events in a task of its own, so that a slow client delays nobody else."""
 
-    def __init__(self, send: Send) -> None:
-        self._send = send
+    def __init__(self, send: Send, path: str) -> None:
+        self._send, self._path = send, path
+        self._num_events = 0
         self._unsent: asyncio.Queue[bytes] = asyncio.Queue()  # Empty bytes end the stream.
         self._writer: asyncio.Task[None] | None = None
         self._has_failed = False
 
     def emit(self, data: bytes, progress: bytes) -> None:
         if data:
+            self._num_events += data.count(b"\n\n")
             self._unsent.put_nowait(data)
             self._writer = self._writer or asyncio.create_task(self._write())
 
@@ -81,7 +97,10 @@ class _EventStream:
         elif message["type"] == "http.response.start":
             self._has_failed = message["status"] != 200
         else:
-            self._unsent.put_nowait(event(message["body"]) if self._has_failed else message["body"])
+            data = message["body"]
+            if self._has_failed:
+                data = error_event(data, self._path, self._num_events)
+            self._unsent.put_nowait(data)
             self._unsent.put_nowait(b"")
             await self._writer
 

@@ -27,8 +27,24 @@ MAX_UNREAD_BYTES = 1 << 27  # the most that is discarded after an early error
 MAX_UNREAD_S = 5.0
 CHAT_PATH, COMPLETIONS_PATH = "/v1/chat/completions", "/v1/completions"
 EMBEDDINGS_PATH, MODELS_PATH = "/v1/embeddings", "/v1/models"
-GENERATION_PATHS = (CHAT_PATH, COMPLETIONS_PATH)
-OPENAI_PATHS = (*GENERATION_PATHS, EMBEDDINGS_PATH, MODELS_PATH)
+RESPONSES_PATH, MESSAGES_PATH = "/v1/responses", "/v1/messages"
+COUNT_PATH = "/v1/messages/count_tokens"
+TOKENIZE_PATH, DETOKENIZE_PATH, TOKENIZER_PATH = "/tokenize", "/detokenize", "/tokenizer_info"
+GENERATION_PATHS = (CHAT_PATH, COMPLETIONS_PATH, RESPONSES_PATH, MESSAGES_PATH)
+API_PATHS = (*GENERATION_PATHS, COUNT_PATH, EMBEDDINGS_PATH, TOKENIZE_PATH, DETOKENIZE_PATH)
+ANTHROPIC_ERRORS = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    503: "overloaded_error",
+}
+# An error with one of these codes has OpenAI's format on any path.
+MODEL_NOT_FOUND, UNKNOWN_URL = "model_not_found", "unknown_url"
+NOTHING_STORED = (
+    "This server stores no responses, conversations or prompts. Send the whole conversation as "
+    "`input`, and set `store` to false."
+)
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -78,11 +94,24 @@ def json_response(value: Mapping[str, Any], status: int = 200) -> Response:
 def error_response(refusal: Refusal, path: str = "") -> Response:
     """Return the JSON body of an error, in the format of the protocol that a path belongs to."""
     text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
-    error: str | dict[str, str | None] = text
-    if path.rstrip("/").endswith(OPENAI_PATHS):
-        kind = "invalid_request_error" if refusal.status < 500 else "server_error"
-        error = {"message": text, "type": kind, "param": refusal.parameter, "code": refusal.code}
-    return Response(orjson.dumps({"error": error}), JSON, refusal.headers, refusal.status)
+    body: dict[str, Any] = {"error": text}
+    path, status = path.rstrip("/"), refusal.status
+    if path.endswith((MESSAGES_PATH, COUNT_PATH)):
+        kind = "invalid_request_error" if status < 500 else "api_error"
+        kind = ANTHROPIC_ERRORS.get(status, kind)
+        body = {"type": "error", "error": {"type": kind, "message": text}}
+    elif path.endswith((*API_PATHS, MODELS_PATH)) or refusal.code in (MODEL_NOT_FOUND, UNKNOWN_URL):
+        kind = "invalid_request_error" if status < 500 else "server_error"
+        details = {"param": refusal.parameter, "code": refusal.code}
+        body = {"error": {"message": text, "type": kind, **details}}
+    return Response(orjson.dumps(body), JSON, refusal.headers, status)
+
+
+def unknown_model(requested: str, names: Sequence[str], is_openai: bool = True) -> Refusal:
+    """Return the 404 error for a name that none of the served models has."""
+    served = ", ".join(map(repr, names))
+    message = f"There is no model {requested!r:.80}. This server serves {served}."
+    return Refusal(404, message, parameter="model", code=MODEL_NOT_FOUND if is_openai else None)
 
 
 def response_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:

@@ -13,7 +13,19 @@ import orjson
 
 from coterie.serving.http import descriptions
 from coterie.serving.http.descriptions import describe_api
-from coterie.serving.http.response import MODELS_PATH, Receive, Refusal, Response, json_response
+from coterie.serving.http.response import (
+    API_PATHS,
+    MODELS_PATH,
+    NOTHING_STORED,
+    RESPONSES_PATH,
+    TOKENIZER_PATH,
+    UNKNOWN_URL,
+    Receive,
+    Refusal,
+    Response,
+    json_response,
+    unknown_model,
+)
 from coterie.serving.models.model import ServedModel
 
 RequestHeaders = Mapping[bytes, bytes]
@@ -89,7 +101,9 @@ def server_routes(
     page = page_response("chat.html" if descriptions.can_chat(model) else "page.html")
     api = json_response(describe_api(model, max_body_bytes))
     models = json_response({"object": "list", "data": [descriptions.describe_for_openai(model)]})
+    tokenizer = json_response(descriptions.describe_tokenizer(model))
     return {
+        **({TOKENIZER_PATH: reading(lambda: tokenizer)} if descriptions.can_chat(model) else {}),
         "/": reading(lambda: page),
         "/openapi.json": reading(lambda: api),
         "/metrics": reading(metrics),
@@ -109,23 +123,34 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
     "There is no model 'digit'. This server serves 'digits'."
     """
     found = re.fullmatch(r"/v[12]/models/([^/:]+)(?:/versions/([^/:]+))?([/:].*)?", path)
+    has_openai_api = descriptions.has_openai_api(model)
     if found and found[1] != model.name:
-        return Refusal(
-            404, f"There is no model {found[1]!r:.80}. This server serves {model.name!r}."
-        )
+        is_retrieval = path == f"{MODELS_PATH}/{found[1]}"
+        return unknown_model(found[1], [model.name], is_openai=has_openai_api and is_retrieval)
     if found and found[2] not in (None, model.version):
         return Refusal(
             404,
             f"This server has version {model.version} of {model.name}, not {found[2]!r:.40}. Omit "
             "the version to use the newest.",
         )
-    if path == "/v1/responses":
-        return Refusal(404, "OpenAI's Responses API is not supported. Use /v1/chat/completions.")
+    problem = f"There is no path {path!r:.80}."
+    if has_openai_api and not found and not path.startswith("/v2"):
+        return Refusal(404, f"{problem} {_client_remedy(path)}", code=UNKNOWN_URL)
     return Refusal(
         404,
-        f"There is no path {path!r:.80}. Send requests to /v2/models/{model.name}/infer, or see "
-        "/openapi.json for all paths.",
+        f"{problem} Send requests to /v2/models/{model.name}/infer, or see /openapi.json for all "
+        "paths.",
     )
+
+
+def _client_remedy(path: str) -> str:
+    if f"/v1{path}" in (*API_PATHS, MODELS_PATH):
+        return "Add /v1 to the client's base URL."
+    if path.startswith("/v1/v1/"):
+        return "Remove /v1 from the client's base URL."
+    if path.startswith((f"{RESPONSES_PATH}/", "/v1/conversations")):
+        return NOTHING_STORED
+    return "See /openapi.json for all paths."
 
 
 def page_response(name: str = "page.html") -> Response:

@@ -114,9 +114,13 @@ class Continuation:
 def _identify_chat(body: bytes) -> tuple[int, bool]:
     """Return a hash of the messages before a chat's first response, and whether it has one."""
     try:
-        messages = orjson.loads(body[:MAX_PARSED_BYTES])["messages"]
-        roles = [message["role"] for message in messages]
-        start = messages[: roles.index("assistant")] if "assistant" in roles else messages
-        return hash(orjson.dumps(start)), "assistant" in roles
-    except (ValueError, LookupError, TypeError):  # The replica reports what is wrong with it.
+        request = orjson.loads(body[:MAX_PARSED_BYTES])
+        items = request.get("messages") or request["input"]
+        items = [{"role": "user", "content": items}] if isinstance(items, str) else items
+        # The calls and the reasoning of the Responses API have no role.
+        roles = [item.get("role", "assistant") for item in items]
+        start = items[: roles.index("assistant")] if "assistant" in roles else items
+        settings = [request.get(name) for name in ("model", "system", "instructions")]
+        return hash(orjson.dumps([settings, start])), "assistant" in roles
+    except (ValueError, LookupError, TypeError, AttributeError):  # The replica reports it.
         return 0, False

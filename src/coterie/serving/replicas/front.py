@@ -29,7 +29,9 @@ from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, response_from_frames
 
 # The front has already handled these headers.
-DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection", PROGRESS})
+DROPPED_HEADERS = frozenset(
+    {b"host", b"authorization", b"x-api-key", b"content-length", b"connection", PROGRESS}
+)
 
 
 class FrontApp:

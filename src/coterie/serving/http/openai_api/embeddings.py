@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import orjson
 
-from coterie.serving.http.openai_api.parameters import EmbeddingParameters, invalid, unsupported
+from coterie.serving.http.openai_api.parameters import EmbeddingParameters
+from coterie.serving.http.parameters import invalid, unsupported
 from coterie.serving.http.response import Response
 from coterie.serving.models.model import EMBEDDING, MAX_BYTES_PER_TOKEN, Arrays, ServedModel
 

@@ -1,46 +1,50 @@
-"""Reads the bodies of OpenAI requests. A parameter is applied, known to be harmless, or refused."""
+"""The bodies of requests for chat completions, text completions and embeddings."""
+
+# Pydantic copies mutable defaults.
+# ruff: noqa: RUF012
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, ClassVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic import BaseModel, Field, field_validator
 
 from coterie.config.validation import quoted_value
-from coterie.serving.http.body import Body
-from coterie.serving.http.response import Refusal
-from coterie.serving.http.tensors import explain, parse_json
+from coterie.serving.http.generation.chat import JSON_OBJECT, Chat, Decoding, output_rules
+from coterie.serving.http.parameters import (
+    Count,
+    Json,
+    Parameters,
+    SamplingParameters,
+    StopStrings,
+    invalid,
+    unsupported,
+)
 
 MAX_CHOICES = 32  # for all prompts of a request together
-MAX_STOP_STRINGS, MAX_STOP_CHARACTERS = 16, 1000
 MAX_EMBEDDED_TEXTS = 2048
-# These concern billing, storage or speed, and never change the response.
-HARMLESS = frozenset(
-    {
+
+
+class OpenAiParameters(Parameters):
+    """The parameters that OpenAI's routes accept without applying them."""
+
+    HARMLESS = (
         *("user", "metadata", "store", "service_tier", "safety_identifier", "prediction"),
         *("prompt_cache_key", "prompt_cache_options", "prompt_cache_retention"),
+    )
+    NEUTRAL: ClassVar = {
+        "best_of": 1,
+        "echo": False,
+        "suffix": "",
+        "modalities": ["text"],
+        "response_format": {"type": "text"},
+        "reasoning_effort": "none",
+        "verbosity": "medium",
     }
-)
-# These are supported only with the value that turns them off.
-NEUTRAL: Mapping[str, Any] = {
-    "best_of": 1,
-    "echo": False,
-    "suffix": "",
-    "modalities": ["text"],
-    "response_format": {"type": "text"},
-    "reasoning_effort": "none",
-}
-
-Count = Annotated[int, Field(ge=1)]
-
-
-class Parameters(BaseModel):
-    """The parameters that all routes have."""
-
-    model_config = ConfigDict(strict=True, frozen=True, allow_inf_nan=False)
-
-    model: str = ""
+    REMEDIES: ClassVar = {
+        "functions": "Send them as `tools`.",
+        "function_call": "Use `tool_choice`.",
+    }
 
 
 class StreamOptions(BaseModel):
@@ -49,31 +53,13 @@ class StreamOptions(BaseModel):
     include_usage: bool | None = None
 
 
-class SamplingParameters(Parameters):
-    """The fields of `Sampling`. The model's generation config supplies those that are missing."""
-
-    temperature: float | None = None
-    top_p: float | None = None
-    top_k: int | None = None
-    min_p: float | None = None
-    presence_penalty: float | None = None
-    frequency_penalty: float | None = None
-    repetition_penalty: float | None = None
-
-
-class GenerationParameters(SamplingParameters):
+class GenerationParameters(OpenAiParameters, SamplingParameters):
     """The parameters that chat completions and text completions share."""
 
-    max_tokens: Count | None = None
     n: Annotated[int, Field(ge=1, le=MAX_CHOICES)] = 1
-    seed: int | None = None
-    stop: Annotated[
-        list[Annotated[str, Field(max_length=MAX_STOP_CHARACTERS)]],
-        Field(max_length=MAX_STOP_STRINGS),
-    ] = []
+    stop: StopStrings = []
     logit_bias: dict[str, float] = {}
     ignore_eos: bool = False
-    stream: bool = False
     stream_options: StreamOptions = StreamOptions()
 
     @field_validator("stop", mode="before")
@@ -81,34 +67,50 @@ class GenerationParameters(SamplingParameters):
     def _list_one_string(cls, value: Any) -> Any:
         return [value] if isinstance(value, str) else value
 
-    def sampling_fields(self) -> dict[str, Any]:
-        """Return the fields of `Sampling` that the request sets, other than the seed."""
-        names = SamplingParameters.model_fields.keys() - Parameters.model_fields.keys()
+    def decoding(self, max_tokens: int | None, logprobs: int | None) -> Decoding:
+        """Return how the choices are generated."""
         if wrong := [key for key in self.logit_bias if not key.isdecimal() or len(key) > 9]:
             raise invalid(
                 f"`logit_bias` has the key {quoted_value(wrong[0])}. Use token ids as keys.",
                 "logit_bias",
             )
         biases = tuple((int(token), bias) for token, bias in self.logit_bias.items())
-        given = self.model_dump(include=names, exclude_none=True)
-        if given.get("top_k") == -1:  # how clients of vLLM turn it off
-            given["top_k"] = 0
-        return {**given, "logit_bias": biases}
+        sampling = {**self.sampling_fields(), "logit_bias": biases}
+        return Decoding(sampling, max_tokens, self.stop, self.ignore_eos, logprobs, self.n)
 
 
 class ChatParameters(GenerationParameters):
     """The body of a request for a chat completion."""
 
-    messages: Annotated[list[dict[str, Any]], Field(min_length=1)]
+    messages: Annotated[list[Json], Field(min_length=1)]
+    max_tokens: Count | None = None
     max_completion_tokens: Count | None = None
     logprobs: bool = False
     top_logprobs: Annotated[int, Field(ge=0, le=20)] = 0
-    tools: list[dict[str, Any]] = []
+    tools: list[Json] = []
     tool_choice: Any = "auto"
     parallel_tool_calls: bool = True
+    response_format: Json = {"type": "text"}
+    reasoning_effort: str | None = None
+    chat_template_kwargs: Json | None = None
 
-    def check(self) -> None:
-        """Raise `Refusal` for parameters that contradict each other or cannot be guaranteed."""
+    def chat(self) -> Chat:
+        """Translate the request, or raise `Refusal`."""
+        self._check()
+        schema = self._schema()
+        max_tokens = self.max_completion_tokens or self.max_tokens
+        settings = (self.tools, self.reasoning_effort, self.chat_template_kwargs)
+        return Chat(
+            self.messages,
+            output_rules(self.tools, self.tool_choice, self.parallel_tool_calls, schema),
+            self.decoding(max_tokens, self.top_logprobs if self.logprobs else None),
+            self.reasoning_effort,
+            self.chat_template_kwargs,
+            # Without these settings, programs may rely on finding the thoughts in the text.
+            separates_reasoning=schema is not None or any(settings),
+        )
+
+    def _check(self) -> None:
         if self.top_logprobs and not self.logprobs:
             raise invalid("`top_logprobs` needs `logprobs`. Set it to true.", "top_logprobs")
         if len({self.max_tokens, self.max_completion_tokens} - {None}) > 1:
@@ -116,8 +118,6 @@ class ChatParameters(GenerationParameters):
                 "`max_tokens` and `max_completion_tokens` differ. Send only one of them.",
                 "max_tokens",
             )
-        if self.tool_choice not in ("auto", "none"):
-            raise unsupported("tool_choice", self.tool_choice, 'Use "auto" or "none".')
         for index, tool in enumerate(self.tools):
             function = tool.get("function")
             if not isinstance(function, dict) or not isinstance(function.get("name"), str):
@@ -126,15 +126,41 @@ class ChatParameters(GenerationParameters):
                     '{"type": "function", "function": {"name": ..., "parameters": ...}}.',
                     "tools",
                 )
-            if function.get("strict"):
-                raise unsupported(f"tools[{index}].function.strict", True, "Remove it.")
+
+    def _schema(self) -> Json | None:
+        match self.response_format:
+            case {"type": "text"}:
+                return None
+            case {"type": "json_schema", "json_schema": {"schema": dict(schema)}}:
+                return schema
+            case {"type": "json_object", **others} if not others:
+                return JSON_OBJECT
+        raise unsupported(
+            "response_format",
+            self.response_format,
+            'Send {"type": "json_object"}, or {"type": "json_schema", "json_schema": '
+            '{"schema": ...}}.',
+        )
 
 
 class CompletionParameters(GenerationParameters):
     """The body of a request for a text completion."""
 
     prompt: Any
+    suffix: str = ""
+    echo: bool = False
+    max_tokens: Annotated[int, Field(ge=0)] | None = None
     logprobs: Annotated[int, Field(ge=0, le=20)] | None = None
+
+    def check(self) -> None:
+        """Raise `Refusal` for parameters that contradict each other."""
+        if self.max_tokens == 0 and not self.echo:
+            raise invalid(
+                "`max_tokens` is 0. Set it to 1 or more, or set `echo` to score the prompt.",
+                "max_tokens",
+            )
+        if self.suffix and self.echo:
+            raise invalid("`suffix` cannot be combined with `echo`. Remove one.", "suffix")
 
     def prompts(self) -> list[str | list[int]]:
         """Return the prompts, each of which is a text or a list of token ids."""
@@ -153,7 +179,7 @@ class CompletionParameters(GenerationParameters):
         return [*prompts]
 
 
-class EmbeddingParameters(Parameters):
+class EmbeddingParameters(OpenAiParameters):
     """The body of a request for embeddings."""
 
     input: Any
@@ -176,58 +202,6 @@ class EmbeddingParameters(Parameters):
                 "input",
             )
         return texts
-
-
-P = TypeVar("P", bound=Parameters)
-
-
-def read_parameters(kind: type[P], body: Body, model_name: str) -> P:
-    """Parse a request for the served model, or raise `Refusal`. A null counts as missing.
-
-    >>> read_parameters(CompletionParameters, b'{"prompt": "Hi", "stop": "."}', "tiny").stop
-    ['.']
-    """
-    data = parse_json(body)
-    if not isinstance(data, dict):
-        raise Refusal(400, f"The body must be a JSON object, not {quoted_value(data)}.")
-    given = {name: value for name, value in data.items() if value is not None}
-    for name, value in given.items():
-        if name in NEUTRAL and value != NEUTRAL[name]:
-            raise unsupported(name, value, "Remove it.")
-        if name not in kind.model_fields and name not in HARMLESS and name not in NEUTRAL:
-            message = f"The parameter {quoted_value(name)} is not supported. Remove it."
-            raise invalid(message, name, "unsupported_parameter")
-    try:
-        parameters = kind.model_validate(given)
-    except ValidationError as error:
-        raise invalid(_explain(error), str(error.errors()[0]["loc"][0])) from None
-    # A model from the Hub is served without its owner's name.
-    if model_name not in (parameters.model or model_name, parameters.model.rpartition("/")[2]):
-        raise Refusal(
-            404,
-            f"There is no model {parameters.model!r:.80}. This server serves {model_name!r}.",
-            parameter="model",
-            code="model_not_found",
-        )
-    return parameters
-
-
-def invalid(message: str, parameter: str, code: str | None = None) -> Refusal:
-    """Return the 400 error for a parameter."""
-    return Refusal(400, message, parameter=parameter, code=code)
-
-
-def unsupported(name: str, value: Any, remedy: str) -> Refusal:
-    """Return the 400 error for a value that is valid in OpenAI's API, but not supported here."""
-    message = f"The value {quoted_value(value)} of `{name}` is not supported. {remedy}"
-    return invalid(message, name, "unsupported_value")
-
-
-def _explain(error: ValidationError) -> str:
-    first = error.errors()[0]
-    if " should have " not in first["msg"]:
-        return explain(error)
-    return f"{first['loc'][0]} must have {first['msg'].partition(' should have ')[2]}."
 
 
 def _are_token_ids(value: Any) -> bool:

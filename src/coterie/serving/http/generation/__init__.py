@@ -1,0 +1,1 @@
+"""What the APIs for generated text share: one form of a request, and one stream of events."""
