@@ -64,7 +64,7 @@ def test_the_chosen_options_reach_every_use_of_the_run():
     evaluate = ("evaluate", "chats", "chats.jsonl", "--json")
     uses = ((), ("--use=template_options.enable_thinking=true",))
     as_trained, thinking = (json.loads(run(*evaluate, *use).stdout) for use in uses)
-    assert as_trained["metrics"]["test_loss"] < 0.1 < thinking["metrics"]["test_loss"]
+    assert as_trained["test_loss"] < 0.1 < thinking["test_loss"]
 
 
 def test_a_job_without_options_gets_them_too():

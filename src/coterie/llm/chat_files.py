@@ -120,5 +120,6 @@ def _plain(value: Any) -> Any:
     if hasattr(value, "tolist"):
         return value.tolist()
     with suppress(JobError):  # An image may be an object of Pillow, its bytes or its path.
-        return url_of(value)
+        # In an object, the data URL cannot be mistaken for a text to train on.
+        return str(value) if isinstance(value, Path) else {"bytes": url_of(value)}
     raise TypeError(type(value).__name__)
