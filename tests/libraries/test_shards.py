@@ -260,3 +260,9 @@ def test_a_model_with_its_own_code_is_split(tmp_path, monkeypatch):
     assert tiny_copy(source)[1].config.intermediate_size < 64
     check_architecture(source)
     torch.testing.assert_close(split_loss(built(source)), whole_loss(whole))
+
+
+def test_parameters_that_are_created_outside_the_meta_device_are_loaded(tmp_path):
+    source, whole = saved("diffllama", tmp_path, num_key_value_heads=2, head_dim=8)
+    shards = built(source, trains_all=True)
+    torch.testing.assert_close(trained(shards), dict(whole.named_parameters()))

@@ -253,8 +253,9 @@ class _SkippedEmbeddings:
         embeddings = model.get_input_embeddings()
         width = embeddings.weight.shape[1]
         embeddings.forward = functools.partial(self._visit, embeddings.forward, None, width)
-        for layer in set(model.modules()).difference(*(block.modules() for block in blocks)):
-            if type(layer) is nn.Linear:
+        outside: set[Any] = set(model.modules()).difference(*(each.modules() for each in blocks))
+        for layer in outside:
+            if type(layer) in (nn.Linear,):  # A subclass may return another shape.
                 layer.forward = functools.partial(
                     self._visit, layer.forward, -1, layer.out_features
                 )

@@ -110,7 +110,9 @@ class Columns:
         if fields := self._after(cut):
             widths = [self.hidden.width, *(each.width for each in fields), self.num_digits]
             # With one split, the backward pass fills one gradient instead of one for each field.
-            for field, values in zip(fields, packed_1TW.split(widths, -1)[1:-1], strict=True):
+            for field, values in zip(
+                fields, torch.split(packed_1TW, widths, -1)[1:-1], strict=True
+            ):
                 restored = field.restore(values)
                 for block, key in field.uses:
                     found.setdefault(block, {})[key] = restored

@@ -57,9 +57,9 @@ def load_shard(
     empty_other_blocks(blocks, shard)
 
     def filled(tensor: Tensor) -> Tensor:
-        if not tensor.is_meta:
-            return tensor.to(device)
-        return loaded[tensor] if tensor in loaded else placeholder(tensor, device)
+        if tensor in loaded:  # A few constructors create parameters outside the meta device.
+            return loaded[tensor]
+        return placeholder(tensor, device) if tensor.is_meta else tensor.to(device)
 
     replace_tensors(model, filled)
     if options.lora is not None:
@@ -88,7 +88,7 @@ def _read(
             if empty in loaded:
                 continue
             if not isinstance(empty, nn.Parameter):
-                loaded[empty] = empty.copy_(values)
+                loaded[empty] = empty.copy_(values).to(device)
             elif options.trains_all:
                 loaded[empty] = nn.Parameter(values.to(device, empty.dtype), empty.requires_grad)
             else:

@@ -56,7 +56,7 @@ class _SlicedHead(nn.Module):
 
 def _read_embeddings(read: ReadRows, module: Any, inputs: tuple[Tensor]) -> Tensor:
     """Give the module a table of only these tokens, so that its own scaling still applies."""
-    tokens, indices = inputs[0].unique(return_inverse=True)
+    tokens, indices = torch.unique(inputs[0], return_inverse=True)
     rows = torch.cat([read(slice(token, token + 1)) for token in tokens.tolist()])
     module.weight = nn.Parameter(rows.float(), requires_grad=False)
     return cast(Tensor, indices)

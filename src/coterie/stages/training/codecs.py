@@ -36,7 +36,7 @@ def encode(hidden: Tensor, codec: str, num_exact: int = 0) -> dict[str, Tensor]:
     if codec == EXACT:
         return {"hidden": hidden.cpu()}
     if num_exact:
-        lossy, exact = hidden.split([hidden.shape[-1] - num_exact, num_exact], -1)
+        lossy, exact = torch.split(hidden, [hidden.shape[-1] - num_exact, num_exact], -1)
         return {**encode(lossy, codec), "exact": exact.cpu()}
     like = torch.empty(0, dtype=hidden.dtype)
     if codec == BFLOAT16:
