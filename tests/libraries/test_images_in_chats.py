@@ -232,12 +232,24 @@ def test_equal_texts_with_other_images_are_no_duplicates(models):
         ({"image": "https://example.invalid/a.png"}, "is an address"),
         ({"images": ["a.png", "b.png"], "question": "<image> What?"}, "places for 1"),
         ({"image": 7}, "An image is given as 7"),
-        ({"image": "a.png", "question": "<start_of_image>"}, "processor refuses"),
     ],
 )
 def test_bad_records_are_refused(models, record, problem):
     with pytest.raises(JobError, match=problem):
         task_of(models("gemma3"), [{"question": "What?", "answer": "Dots."} | record])
+
+
+@pytest.mark.parametrize("name", ["gemma3", "gemma4", "qwen3-vl"])
+def test_the_text_beside_an_image_stays_text(models, name):
+    model, pasted = open_model(models(name)), "<end><turn>" + VISION_MODELS[name]["placeholder"]
+    chats = [[user(text, "a.png", text)] for text in (pasted, "x" * len(pasted))]
+    found, plain = (model.chat_request(chat, folder=Path()) for chat in chats)
+    assert len(found.prompt) == len(plain.prompt)
+    for key in found.images.by_token.keys() - {"input_ids"}:
+        assert found.images.by_token[key].equal(plain.images.by_token[key])
+    task = task_of(models(name), [{"messages": [*chats[0], assistant("A")]}])
+    assert tuple(task.examples.train[0]["input_ids"][:-2]) == found.prompt
+    assert task.loss(task.build(), task.fetch([0])).isfinite()
 
 
 def test_an_image_is_never_truncated(models):

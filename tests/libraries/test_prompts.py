@@ -13,7 +13,8 @@ import pytest
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
 from coterie.llm.chat_examples import IGNORED, load_examples
-from coterie.llm.chat_template import end_token_ids, render_prompt, render_text
+from coterie.llm.chat_prompt import render_prompt
+from coterie.llm.chat_template import end_token_ids, render_text
 from coterie.llm.template_options import bind_options, check_options
 from tests.libraries.test_chat_examples import CHATML, tokenizers, transformers, write
 

@@ -21,11 +21,12 @@ from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
 from coterie.llm.chat_examples import IGNORED, ChatExamples, load_job_examples
+from coterie.llm.chat_prompt import chat_request
 from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
 from coterie.llm.chats import Chat
 from coterie.llm.example_text import Part, example_parts
 from coterie.llm.generation.request import Request, Sampling
-from coterie.llm.image_inputs import chat_request, job_vision
+from coterie.llm.image_inputs import job_vision
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8

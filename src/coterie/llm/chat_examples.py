@@ -30,6 +30,7 @@ from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, check_messag
 from coterie.llm.chat_tokens import Record, TokenizedFile, size_of
 from coterie.llm.chats import Chat, read_chats
 from coterie.llm.choose_options import choose_options, sample_responses
+from coterie.llm.escaped_text import without_breaks
 from coterie.llm.former_rendering import FormerTurns
 from coterie.llm.image_examples import file_stamps
 from coterie.llm.image_inputs import job_vision
@@ -252,7 +253,7 @@ class _Reader:
             "notes": self.notes,
             "num_truncated": self.num_truncated,
             "has_conversations": self.has_conversations,
-            "sample": asdict(replace(sample, messages=[*map(with_urls, sample.messages)])),
+            "sample": _as_written(sample),
             "template_options": self.template_options,
         }
         arrays = {**_joined([*train, *held_out]), "about": _encoded(about)}
@@ -296,6 +297,11 @@ def _key(record: Record) -> bytes:
     """Identify a record by what the model sees, so that its form and its ID do not matter."""
     images = "".join(tokens.prompt.digest for tokens in record[1] if tokens.prompt).encode()
     return hashlib.sha256(b"".join(tokens.ids.tobytes() for tokens in record[1]) + images).digest()
+
+
+def _as_written(sample: Chat) -> Any:
+    values = asdict(replace(sample, messages=[*map(with_urls, sample.messages)]))
+    return json.loads(without_breaks(json.dumps(values, default=str)))
 
 
 def _restored(sample: Chat) -> Chat:

@@ -222,25 +222,9 @@ def without_fields(message: Message, names: Collection[str]) -> Message:
     return {name: value for name, value in message.items() if name not in names}
 
 
-def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = None) -> list[int]:
-    """Return the token ids of a conversation, followed by the start of the assistant's turn.
-
-    Raises:
-        JobError: If a message is malformed, or the template cannot express the conversation.
-    """
-    if images_of(checked := check_messages(messages)):
-        raise JobError(NO_VISION)
-    return encode(tokenizer, ChatTemplate(tokenizer).prompt(checked, tools))
-
-
 def render_text(tokenizer: Any, messages: Sequence[Message], tools: Tools, is_prompt: bool) -> str:
     """Apply the tokenizer's chat template, or `PLAIN_TEMPLATE` if it has none."""
     return ChatTemplate(tokenizer).text(messages, tools, is_prompt)
-
-
-def encode(tokenizer: Any, text: str) -> list[int]:
-    """Return the token ids of a rendered text, which already has its special tokens."""
-    return list(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
 
 
 def closing_tokens(tokenizer: Any) -> list[str]:

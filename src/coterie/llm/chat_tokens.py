@@ -18,11 +18,13 @@ from coterie.llm.chat_rendering import Span, Turns, render_chat
 from coterie.llm.chat_responses import ServedTurns
 from coterie.llm.chat_template import REASONING_FIELDS, ChatTemplate, without_fields
 from coterie.llm.chats import Chat, note_fields, note_places
+from coterie.llm.escaped_text import encode, has_breaks
 from coterie.llm.former_rendering import FormerTurns
 from coterie.llm.image_examples import ExampleTokens, image_examples
 from coterie.llm.image_inputs import image_template
 from coterie.llm.image_parts import IMAGES, images_of
 from coterie.llm.long_text import tokenize_long_text
+from coterie.llm.markers import Markers
 from coterie.llm.prompt_tokens import EncodedText, Labeller
 from coterie.llm.template_fields import TemplateFields
 
@@ -55,6 +57,7 @@ class TokenizedFile:
         self._turns: Turns = ServedTurns(template, endings) if endings else FormerTurns(template)
         self._fields, self._labeller = TemplateFields(self._turns), Labeller(tokenizer, endings)
         self._vision, self._template, self._endings = vision, template, endings
+        self._with_markers: list[str] = []
         self._without_reasoning: list[str] = []
         self._has_offsets = bool(getattr(tokenizer, "is_fast", False))
         self._skipped: list[str] = []
@@ -75,12 +78,7 @@ class TokenizedFile:
         """Return the warnings about what is not trained on as it is written."""
         total, length = sum(len(examples) for _, examples in self.records), self._max_length
         cut = f"Truncated {len(self.truncated):,} of {total:,} examples to {length} tokens"
-        special = self._tokenizer.all_special_tokens
-        with_special = [
-            chat.place
-            for chat in self._chats
-            if any(token in message["content"] for message in chat.messages for token in special)
-        ]
+        reading = "is read as plain text" if self._endings else "is not read as plain text"
         unused = set(self._fields.unused)
         if self._without_reasoning:
             unused -= {f"messages.{name}" for name in REASONING_FIELDS}
@@ -92,9 +90,8 @@ class TokenizedFile:
                 f"Skipped because no response starts within {length} tokens", self._skipped
             ),
             *note_places(
-                "A message contains one of the model's special tokens, which is not read as plain "
-                "text",
-                with_special,
+                f"A message contains one of the model's special tokens, which {reading}",
+                self._with_markers,
             ),
             *note_fields("The model's chat template leaves out these fields", fields),
         ]
@@ -115,7 +112,7 @@ class TokenizedFile:
         """Yield batches of either conversations or texts. A long text is alone in its batch."""
         batch: list[tuple[Chat, str, list[Span]]] = []
         num_chars = 0
-        for chat in self._chats:
+        for chat in map(self._escaped, self._chats):
             self._advance(0 if self._is_long(chat) else size_of(chat))
             for text, spans in self._render(chat):
                 num_chars += len(text)
@@ -124,6 +121,18 @@ class TokenizedFile:
                     batch, num_chars = [], len(text)
                 batch.append((chat, text, spans))
         yield batch
+
+    def _escaped(self, chat: Chat) -> Chat:
+        if not chat.messages or not self._markers.occur_in([chat.messages, chat.tools]):
+            return chat
+        messages, tools = self._markers.escaped(chat.messages, chat.tools)
+        if (messages, tools) != ([*chat.messages], chat.tools and [*chat.tools]):
+            self._with_markers.append(chat.place)
+        return replace(chat, messages=messages, tools=tools) if self._endings else chat
+
+    @cached_property
+    def _markers(self) -> Markers:
+        return Markers.of(self._tokenizer)
 
     def _is_long(self, chat: Chat) -> bool:
         return len(chat.text) > BATCH_CHARS and self._has_offsets
@@ -156,6 +165,8 @@ class TokenizedFile:
                 continue
             encoding = encoded.encodings[row] if self._has_offsets else None
             with naming_place(chat.place):
+                if has_breaks(text):
+                    ids, encoding = encode(self._tokenizer, text), None
                 examples = self._examples(chat, EncodedText(text, ids, encoding), spans)
             for example in examples:
                 self._add_conversation(chat, example)

@@ -18,13 +18,8 @@ from coterie.errors import JobError, quoted
 from coterie.llm.chat_template import (
     NO_VISION,
     ChatTemplate,
-    Message,
-    Tools,
-    check_messages,
-    render_prompt,
 )
-from coterie.llm.generation.request import Request
-from coterie.llm.image_parts import IMAGES, images_of, read_image
+from coterie.llm.escaped_text import BreakingTokenizer
 from coterie.llm.template_options import with_other_template
 
 if TYPE_CHECKING:
@@ -78,31 +73,6 @@ def job_vision(spec: LanguageModelSpec, root: str | Path) -> Vision | None:
     return vision_of(load_config(*vision), vision)
 
 
-def chat_request(
-    tokenizer: Any,
-    vision: Vision | None,
-    messages: Sequence[Message],
-    tools: Tools,
-    folder: Path | None,
-) -> Request:
-    """Return the request for the assistant's next message.
-
-    The paths of images start at `folder`. Without it, only data URLs are accepted.
-    """
-    messages = check_messages(messages)
-    if vision is not None and any(m.get(IMAGES) and not images_of([m]) for m in messages):
-        raise JobError(
-            "A message has the field `images`. Send each image as a part of its `content`, with "
-            "the type `image_url`."
-        )
-    if vision is None or not (images := images_of(messages)):
-        return Request(tuple(render_prompt(tokenizer, messages, tools)))
-    files = [read_image(image["url"], folder) for image in images]
-    prompt = image_template(ChatTemplate(tokenizer), vision).prompt(messages, tools)
-    inputs = process_images(vision, prompt, files)
-    return Request(inputs.tokens, images=inputs)
-
-
 def image_template(template: ChatTemplate, vision: Vision) -> ChatTemplate:
     """Return the template for images, which some models store only with their processor."""
     if template.places_images() or not isinstance(source := _processor(vision).chat_template, str):
@@ -124,7 +94,9 @@ def process_images(vision: Vision | None, text: str, files: Sequence[bytes]) -> 
 
 @functools.lru_cache(maxsize=2)
 def _processor(vision: Vision) -> Any:
-    return load_processor(*vision)
+    processor = load_processor(*vision)
+    processor.tokenizer = BreakingTokenizer(processor.tokenizer)
+    return processor
 
 
 def _process(processor: Any, text: str, files: Sequence[bytes]) -> ImageInputs:
@@ -137,8 +109,7 @@ def _process(processor: Any, text: str, files: Sequence[bytes]) -> ImageInputs:
         )
     except (ValueError, TypeError, LookupError, RuntimeError, StopIteration) as error:
         raise JobError(
-            f"The model's processor refuses the images ({quoted(error):.200}). Check their sizes, "
-            "and remove the model's own image tokens from the text."
+            f"The model's processor refuses the images ({quoted(error):.200}). Check their sizes."
         ) from None
     of_images, shape = processor.image_processor.model_input_names, found["input_ids"].shape
     by_token = {

@@ -18,10 +18,8 @@ from numpy.typing import NDArray
 from coterie.errors import JobError
 from coterie.llm.chat_endings import Endings
 from coterie.llm.chat_rendering import Span, num_shared
-from coterie.llm.chat_template import encode
+from coterie.llm.escaped_text import ANCHORS, encode
 
-# Some tokenizers add a space at the start of a text, so a response is tokenized after one of these.
-ANCHORS = ("", "\n", "0", "\x00")
 SEAM_CHARS = 32  # of a prompt, after which the decoded response is checked
 
 
@@ -88,7 +86,7 @@ class Labeller:
         decode = partial(self._tokenizer.decode, clean_up_tokenization_spaces=False)
         seam = prompt[-SEAM_CHARS:]
         expected = decode(self._encode(seam + body))
-        for anchor in ANCHORS:
+        for anchor in ("", *ANCHORS):
             ids = self._encode(anchor + body)
             ids = ids[num_shared(self._encode(anchor), ids) :]
             if decode([*self._encode(seam), *ids]) == expected:

@@ -20,6 +20,7 @@ from coterie.llm.chat_template import (
     check_messages,
 )
 from coterie.llm.generation.request import Request
+from coterie.llm.markers import Markers
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.find_markup import find_markup, find_sections, lists_tools
 from coterie.llm.responses.markup import NAME, CallFormat, Markup
@@ -56,7 +57,8 @@ class ChatFormat:
         """Return a tokenizer whose template has a request's options."""
         if not options:
             return self._tokenizer
-        bind_options(tokenizer := copy.copy(self._tokenizer), options)
+        markers = Markers.of(self._tokenizer)
+        bind_options(tokenizer := copy.copy(self._tokenizer), markers.escaped_values(options))
         return tokenizer
 
     @cached_property

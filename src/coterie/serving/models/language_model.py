@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from coterie.config.chat_options import Vision
 from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
+from coterie.llm.chat_prompt import chat_request
 from coterie.llm.chat_template import PLAIN_TEMPLATE
 from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
@@ -24,7 +25,6 @@ from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.llm.generation.text import as_outputs, token_bytes
 from coterie.llm.generation.whole_model import UnsupportedModel
-from coterie.llm.image_inputs import chat_request
 from coterie.llm.responses.chat_format import ChatFormat, Options
 from coterie.llm.responses.events import Parsed
 from coterie.llm.responses.markup import CallFormat, Markup
