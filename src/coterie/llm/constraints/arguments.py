@@ -16,9 +16,8 @@ from coterie.llm.constraints.lark import (
     ANYTHING,
     NOTHING,
     Grammar,
-    containing,
+    avoiding,
     either,
-    escape,
     quote,
     without,
 )
@@ -78,7 +77,7 @@ class _Compiler:
         ends = (tags.after_value, tags.before_key) if tags else (calls.quote,)
         if grammar.vocabulary.altered.intersection(grammar.vocabulary.split(ends[0])):
             raise _NeedsJson
-        self._markers = [containing(escape(each.strip())) for each in ends]
+        self._markers = [each.strip() for each in ends if each.strip()]
 
     def arguments(self, types: Mapping[str, set[str]]) -> str:
         """Return an expression for all arguments. `types` are those that the reader expects."""
@@ -104,7 +103,7 @@ class _Compiler:
     def _options(self, schema: Any, depth: int = 0) -> Iterator[Schema]:
         """Divide a schema into constants, and schemas that each have one type."""
         node = {key: value for key, value in as_mapping(schema).items() if key != "$defs"}
-        self._num_options += 1
+        self._num_options += 1 + len(node.get("enum", ()))
         if depth > MAX_DEPTH or self._num_options > MAX_OPTIONS:
             raise _NeedsJson
         stated = node.get("type", [name for name in _KEYWORDS if name != "integer"])
@@ -165,6 +164,8 @@ class _Compiler:
         forms = []
         if strings:
             looks = [pattern for name, pattern in _LOOKS_LIKE.items() if name in types]
+            if looks and any("maxLength" in each or "pattern" in each for each in strings):
+                raise _NeedsJson
             text = without(either(map(self._raw_text, strings)), looks)
             before = literal(tags.before_key + key + tags.before_string)
             forms.append(f"{before} {literal(tags.after_value, text)}")
@@ -227,16 +228,16 @@ class _Compiler:
         """Return a terminal for a string without escapes, which cannot contain its own end."""
         if "const" in node:
             return self._constant(node["const"])
-        return without(_restricted(node, "(?s:.)"), self._markers)
+        return avoiding(_restricted(node, "(?s:.)"), self._markers)
 
     def _json_string(self, node: Schema) -> str:
         if "const" in node:
             return self._constant(json.dumps(node["const"], ensure_ascii=False))
         text = _restricted(node, _PLAIN_CHARACTER if "pattern" in node else _JSON_CHARACTER)
-        return self._grammar.terminal(f'/"/ {without(text, self._markers)} /"/')
+        return self._grammar.terminal(f'/"/ {avoiding(text, self._markers)} /"/')
 
     def _constant(self, text: str) -> str:
-        if any(re.fullmatch(marker, text) for marker in self._markers):
+        if any(marker in text for marker in self._markers):
             raise _NeedsJson
         return quote(text)
 

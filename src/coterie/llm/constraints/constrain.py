@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import json
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -19,7 +20,6 @@ from coterie.llm.generation.request import InvalidRequest, Request
 from coterie.llm.responses.markup import Markup
 
 MAX_TOOLS = 256
-MAX_GRAMMAR_BYTES = 1_000_000
 _OBJECT_KEYWORDS = {"type", "properties", "required", "$defs"}
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -58,8 +58,8 @@ def constrained(
 
 def _subject(rules: OutputRules) -> str:
     if rules.schema is None:
-        return "The schemas of the tools"
-    return "The schemas of the response and the tools" if rules.tools else "The response's schema"
+        return "A tool's schema"
+    return "The schema of the response or a tool" if rules.tools else "The response's schema"
 
 
 @contextmanager
@@ -76,27 +76,34 @@ def _checked_grammar(vocabulary: Vocabulary, rules: OutputRules, markup: Markup)
         schema = None if rules.schema is None else enforceable(rules.schema)
     exact = {each["name"]: _tool_schema(each) for each in rules.functions}
     lax = {f["name"]: _outline(f) for f in rules.functions if not f.get("strict")}
-    attempts = [(exact, True), (exact, False), (exact | lax, False)]
-    failure = Unenforceable(f"The grammar exceeds {MAX_GRAMMAR_BYTES:,} bytes. Send fewer tools.")
-    for schemas, is_native in attempts:
-        grammar, tools = Grammar(vocabulary), {}
-        for function in rules.functions:
-            assert markup.calls is not None
-            name, calls = function["name"], markup.calls
-            calls = calls if is_native else replace(calls, syntax="json")
-            tools[name] = arguments(grammar, calls, schemas[name], function.get("parameters"))
-        text = ResponseGrammar(grammar, markup, rules, tools).text(schema)
-        if len(text) > MAX_GRAMMAR_BYTES:
-            continue
+    # Each attempt is simpler than the one before.
+    for schemas, is_native in (exact, True), (exact, False):
         try:
-            vocabulary.check(text)
+            return _grammar(vocabulary, rules, markup, schema, schemas, is_native)
         except Unenforceable as error:
             failure = error
-            continue
-        if schemas != exact:
-            _warn_once("the tools", str(failure))
-        return text
-    raise failure
+    grammar = _grammar(vocabulary, rules, markup, schema, exact | lax, is_native=False)
+    _warn_once("the tools", str(failure))
+    return grammar
+
+
+def _grammar(
+    vocabulary: Vocabulary,
+    rules: OutputRules,
+    markup: Markup,
+    schema: Schema | None,
+    tool_schemas: Mapping[str, Schema],
+    is_native: bool,
+) -> str:
+    grammar, tools = Grammar(vocabulary, json.dumps([schema, tool_schemas], ensure_ascii=False)), {}
+    if markup.calls is not None:
+        calls = markup.calls if is_native else replace(markup.calls, syntax="json")
+        for function in rules.functions:
+            name = function["name"]
+            tools[name] = arguments(grammar, calls, tool_schemas[name], function.get("parameters"))
+    text = ResponseGrammar(grammar, markup, rules, tools).text(schema)
+    vocabulary.check(text)
+    return text
 
 
 def _tool_schema(function: Mapping[str, Any]) -> Schema:

@@ -13,8 +13,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.llm.constraints.matcher import Vocabulary
+from coterie.llm.constraints.rules import Unenforceable
 from coterie.llm.constraints.schema import DEFINITIONS, Schema
 
+MAX_GRAMMAR_BYTES = 1_000_000
 ANYTHING = "(?s:.*)"
 NOTHING = '""'
 # Whitespace is bounded, because a small model would otherwise write it forever.
@@ -55,12 +57,27 @@ def containing(pattern: str) -> str:
     return f"{ANYTHING}{pattern}{ANYTHING}"
 
 
-class Grammar:
-    """The rules of a grammar that is being written."""
+def avoiding(terminal: str, markers: Iterable[str]) -> str:
+    """Remove the texts that contain any of the markers from a terminal.
 
-    def __init__(self, vocabulary: Vocabulary) -> None:
+    Unlike `without`, this needs no negation, which exhausts the lexer beside a maximum length.
+    """
+    for marker in markers:
+        first, rest = escape(marker[0]), ""
+        for each in map(escape, reversed(marker[1:].partition(marker[0])[0])):
+            rest = f"([^{first}{each}][^{first}]*{f'|{each}{rest}' if rest else ''})?"
+        terminal += f" & /[^{first}]*{f'({first}{rest})*' if rest else ''}/"
+    return f"({terminal})"
+
+
+class Grammar:
+    """The rules of a grammar that is being written. `constants` has the texts that it forces."""
+
+    def __init__(self, vocabulary: Vocabulary, constants: str) -> None:
         self.vocabulary = vocabulary
-        self._lines: list[str] = []
+        # llguidance tokenizes forced text itself, which fails if the tokens spell something else.
+        self._lines = [] if vocabulary.spells(constants) else ['%llguidance {"no_forcing": true}']
+        self._size_bytes = 0
         self._names: dict[tuple[str, str], str] = {}
         self._num_names = 0
 
@@ -74,6 +91,12 @@ class Grammar:
         return f"{prefix}{self._num_names}"
 
     def define(self, name: str, body: str) -> None:
+        self._size_bytes += len(body)
+        if self._size_bytes > MAX_GRAMMAR_BYTES:
+            raise Unenforceable(
+                f"The grammar has more than {MAX_GRAMMAR_BYTES:,} bytes. Simplify the schemas, or "
+                "send fewer tools."
+            )
         self._lines.append(f"{name}: {body}")
 
     def rule(self, body: str, prefix: str = "r") -> str:

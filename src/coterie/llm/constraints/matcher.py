@@ -64,10 +64,16 @@ class Vocabulary:
         """Divide a text into special tokens and the pieces between them."""
         return [self.special.get(part, part) for part in self._special_pattern.split(text) if part]
 
+    def spells(self, text: str) -> bool:
+        """Return whether a text becomes ordinary tokens that have exactly its bytes."""
+        tokens = self._tokenizer.tokenize_str(text)
+        is_ordinary = not any(map(self._tokenizer.is_special_token, tokens))
+        return is_ordinary and self._tokenizer.decode_bytes(tokens) == text.encode()
+
     def check(self, grammar: str) -> None:
         """Compile a grammar for later use, or raise `Unenforceable`."""
         if isinstance(compiled := self._compiled(grammar), str):
-            raise Unenforceable(f"llguidance reports that {compiled}. Simplify the schema.")
+            raise Unenforceable(f"llguidance cannot compile it ({compiled}). Simplify it.")
 
     def matcher(self, grammar: str, generated: Iterable[int] = ()) -> Matcher:
         """Return the state of a response that has these tokens so far."""
@@ -106,7 +112,7 @@ def _reason(error: str) -> str:
     >>> _reason("at 1(8): failed to compile JSON schema: schema too large\\n   1 | start: ...")
     'schema too large'
     """
-    message = re.split(r"\n +\d+ \| ", error)[0]
+    message = re.split(r"\n +\d+ \| ", error)[0].replace("<non-verbose/>", "")
     message = re.sub(r"^at \d+\(\d+\): (failed to compile JSON schema: )?", "", message)
     return " ".join(message.split())[:300].rstrip(".")
 
@@ -124,8 +130,8 @@ class Matcher:
         allowed = bytearray(self._matcher.compute_bitmask())
         if self._matcher.is_error():
             raise GenerationError(
-                "The response cannot continue under its schema, because llguidance reports that "
-                f"{_reason(self._matcher.get_error())}. Simplify the schema."
+                "The response cannot continue under its schema "
+                f"({_reason(self._matcher.get_error())}). Simplify the schema."
             )
         if not self._matcher.is_accepting():  # An end token may also be ordinary text.
             for token in self._end_tokens:

@@ -155,7 +155,8 @@ class ResponseGrammar:
         """Return the ways to write what precedes the arguments."""
         heads = [opening + name + middle]
         channel, space, rest = middle.partition(" ")
-        if self._markup.header_end and space:  # The recipient may also follow the channel.
+        header_end = self._markup.header_end
+        if header_end and space and rest.endswith(header_end):  # The channel may also come first.
             heads.append(f"{channel}{opening}{name} {rest}")
             if _CONTENT_TYPE in self._grammar.vocabulary.special:
                 heads.append(f"{channel}{opening}{name} {_CONTENT_TYPE}{rest}")

@@ -18,7 +18,7 @@ from coterie.llm.constraints.string_formats import FORMATS, UNRESTRICTED_FORMATS
 Schema = dict[str, Any]
 
 MAX_SCHEMA_BYTES = 100_000
-MAX_DEPTH = 32  # of nested subschemas, also through references
+MAX_DEPTH = 64  # of nested subschemas, also through references
 DEFINITIONS = "#/$defs/"
 
 _ONE_SCHEMA = ("items", "additionalItems", "additionalProperties")
@@ -61,7 +61,7 @@ def enforceable(schema: Any) -> Schema:
         raise Unenforceable(
             f"It has {size_bytes:,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}. Shorten it."
         )
-    rewriter = _Rewriter(schema)
+    rewriter = _Rewriter(schema, max_steps=2000 + size_bytes // 2)
     root = as_mapping(rewriter.rewrite(schema, "#", 0))
     return {**root, "$defs": rewriter.definitions} if rewriter.definitions else root
 
@@ -82,8 +82,8 @@ def _unsupported(what: str, path: str) -> Unenforceable:
 
 
 class _Rewriter:
-    def __init__(self, root: Any) -> None:
-        self._root = root
+    def __init__(self, root: Any, max_steps: int) -> None:
+        self._root, self._remaining_steps = root, max_steps
         self._names: dict[tuple[str, str | None], str] = {}
         self.definitions: dict[str, Schema | bool] = {}
 
@@ -94,6 +94,7 @@ class _Rewriter:
         if isinstance(node, bool):
             return node
         result = _checked_keywords(node, path)
+        self._count(result)
         self._replace_property_names(result, path)
         for key, value in [*result.items()]:
             if key in _MAP_OF_SCHEMAS:
@@ -110,6 +111,13 @@ class _Rewriter:
         if tag in result.get("properties", ()) and tag not in result.get("required", ()):
             result["required"] = [*result.get("required", ()), tag]
         return _without_format(result, path)
+
+    def _count(self, node: Schema) -> None:
+        """Limit the work, because references can repeat a subschema exponentially often."""
+        values = [node.get(key) for key in ("enum", "const", "pattern", "required")]
+        self._remaining_steps -= 1 + len(str(values)) // 64 + len(_mapping(node.get("properties")))
+        if self._remaining_steps < 0:
+            raise Unenforceable("Its references repeat too many subschemas. Simplify it.")
 
     def _rewrite_list(self, node: Schema, key: str, path: str, depth: int, tag: str | None) -> None:
         options, new_key = node[key], key
@@ -132,7 +140,16 @@ class _Rewriter:
         if (reference, tag) not in self._names:
             name = self._names[reference, tag] = str(len(self._names))
             self.definitions[name] = self.rewrite(self._find(reference), reference, depth + 1, tag)
+            if self._leads_back(name):
+                raise Unenforceable(f"{reference!r:.200} refers only to itself. Give it a type.")
         return DEFINITIONS + self._names[reference, tag]
+
+    def _leads_back(self, name: str) -> bool:
+        current = name
+        while reference := _mapping(self.definitions.get(current)).get("$ref"):
+            if (current := reference.removeprefix(DEFINITIONS)) == name:
+                return True
+        return False
 
     def _find(self, reference: str) -> Any:
         if reference != "#" and not reference.startswith("#/"):
@@ -153,7 +170,9 @@ class _Rewriter:
 
     def _resolved(self, node: Any) -> Schema:
         reference = _mapping(node).get("$ref")
-        return _mapping(self._find(reference) if isinstance(reference, str) else node)
+        found = _mapping(self._find(reference) if isinstance(reference, str) else node)
+        self._count(found)
+        return found
 
     def _discriminator(self, options: list[Any]) -> str | None:
         """Return a property whose value tells all options apart, if there is one.
@@ -177,7 +196,7 @@ class _Rewriter:
         if node.get("type") == "object":
             return [_mapping(node.get("properties"))]
         options = node.get("oneOf", node.get("anyOf"))
-        if not num_levels or not isinstance(options, list) or len(options) > MAX_DEPTH:
+        if not num_levels or not isinstance(options, list):
             return []
         groups = [self._objects(each, num_levels - 1) for each in options]
         return [*itertools.chain(*groups)] if all(groups) else []

@@ -16,7 +16,9 @@ MAX_CPU_S = 1
 MAX_WAIT_S = 30  # on a machine that is very busy
 MAX_MEMORY_BYTES = 1 << 30
 STACK_BYTES = 1 << 20  # less than the server's threads have
-TOO_COMPLEX = f"it needs more than {MAX_CPU_S} s of CPU time, or too much memory, to compile"
+TOO_COMPLEX = (
+    f"the grammar needs more than {MAX_CPU_S} s of CPU time, or too much memory, to compile"
+)
 
 
 def compile_error(grammar: str) -> str:
