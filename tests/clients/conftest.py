@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -33,7 +34,7 @@ def serve_arguments(tmp_path_factory):
 def url(serve_arguments):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    command = [sys.executable, "-m", "coterie", "serve", *serve_arguments]
+    command = [Path(sys.executable).with_name("coterie"), "serve", *serve_arguments]
     with subprocess.Popen([*command, "--name", "support", "--port", str(port)]) as server:
         try:
             deadline_s = time.monotonic() + START_S
