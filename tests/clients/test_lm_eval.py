@@ -8,6 +8,7 @@ import torch
 from tests.clients.errands import MODEL, QUESTION
 
 lm_eval = pytest.importorskip("lm_eval", reason="make test-clients installs it")
+tasks = pytest.importorskip("lm_eval.tasks")
 transformers = pytest.importorskip("transformers")
 
 RECORDS = [
@@ -41,7 +42,7 @@ def responses(url, tmp_path, monkeypatch):
 
     def run(task, model="local-completions", path="completions", **options):
         (tmp_path / "task.yaml").write_text(json.dumps({"task": task, **common, **TASKS[task]}))
-        manager = lm_eval.tasks.TaskManager(include_path=str(tmp_path), include_defaults=False)
+        manager = tasks.TaskManager(include_path=str(tmp_path), include_defaults=False)
         arguments = {"model": MODEL, "base_url": f"{url}/v1/{path}"}
         found = lm_eval.simple_evaluate(model, arguments, [task], task_manager=manager, **options)
         return [sample["filtered_resps"] for sample in found["samples"][task]]

@@ -67,6 +67,7 @@ def test_responses_typed_output(client):
     assert found.output_parsed == Place(city="Paris")
 
 
+@pytest.mark.filterwarnings("ignore:deprecated")
 def test_scoring(client):
     (choice,) = client.completions.create(
         model=MODEL, prompt=QUESTION, echo=True, logprobs=1, max_tokens=0

@@ -338,7 +338,7 @@ def test_responses_say_why_they_ended(post):
         (MESSAGES, {"max_tokens": None}, "max_tokens is missing"),
         (MESSAGES, {"stop_sequences": [""]}, "`stop_sequences`"),
         (MESSAGES, {"thinking": {"type": "enabled"}}, "budget_tokens"),
-        (MESSAGES, {"mcp_servers": []}, "Remove it"),
+        (MESSAGES, {"thread": {"type": "create"}}, "Send the whole"),
         (COMPLETIONS, {"max_tokens": 0, "prompt": "a"}, "`echo`"),
         (COMPLETIONS, {"suffix": "b", "prompt": [1]}, "Send a text"),
         ("/detokenize", {"tokens": [-1]}, "from 0 to"),

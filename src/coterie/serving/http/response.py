@@ -41,6 +41,7 @@ ANTHROPIC_ERRORS = {
 }
 # An error with one of these codes has OpenAI's format on any path.
 MODEL_NOT_FOUND, UNKNOWN_URL = "model_not_found", "unknown_url"
+NO_THREADS = "thread_unsupported_request"
 NOTHING_STORED = (
     "This server stores no responses, conversations or prompts. Send the whole conversation as "
     "`input`, and set `store` to false."
@@ -99,7 +100,9 @@ def error_response(refusal: Refusal, path: str = "") -> Response:
     if path.endswith((MESSAGES_PATH, COUNT_PATH)):
         kind = "invalid_request_error" if status < 500 else "api_error"
         kind = ANTHROPIC_ERRORS.get(status, kind)
-        body = {"type": "error", "error": {"type": kind, "message": text}}
+        # With this code, Anthropic's client sends the whole conversation instead.
+        more = {"details": {"error_code": NO_THREADS}} if refusal.parameter == "thread" else {}
+        body = {"type": "error", "error": {"type": kind, "message": text, **more}}
     elif path.endswith((*API_PATHS, MODELS_PATH)) or refusal.code in (MODEL_NOT_FOUND, UNKNOWN_URL):
         kind = "invalid_request_error" if status < 500 else "server_error"
         details = {"param": refusal.parameter, "code": refusal.code}

@@ -44,7 +44,10 @@ class CountParameters(SamplingParameters):
     NEUTRAL: ClassVar = {
         "context_management": {"edits": [{"type": "clear_thinking_20251015", "keep": "all"}]}
     }
-    REMEDIES: ClassVar = {"output_format": "Send it as `output_config.format`."}
+    REMEDIES: ClassVar = {
+        "output_format": "Send it as `output_config.format`.",
+        "thread": "This server stores no conversations. Send the whole one as `messages`.",
+    }
     OWN_NAMES: ClassVar = {
         "prompt": "messages",
         "stop": "stop_sequences",
