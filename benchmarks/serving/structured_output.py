@@ -107,7 +107,7 @@ def run_round(engines: list[Any], requests: list[Request]) -> tuple[Row, list[st
     """Return the speeds, and the text of each constrained response that has finished."""
     bound, free = map(Arm, engines)
     keys = [bound.timed(bound.engine.add, each) for each in requests]
-    plain = [replace(each, constraint="", ignore_eos=True) for each in requests]
+    plain = [replace(each, constraint=None, ignore_eos=True) for each in requests]
     twins = dict(zip(keys, [free.timed(free.engine.add, each) for each in plain], strict=True))
     texts: dict[int, str | None] = dict.fromkeys(keys, "")
     for turn in itertools.count():

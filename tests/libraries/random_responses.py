@@ -137,9 +137,7 @@ class Generator:
         request = replace(self.request, sampling=Sampling(seed=seed))
         stream, tokens, outputs = TextStream(self.tokenizer, request), [], []
         while len(tokens) < max_tokens:
-            token = sample_output(
-                self.logits_V, request.sampling, tokens, 0, None, matcher.allowed
-            )[0]
+            token = sample_output(self.logits_V, request.sampling, tokens, 0, None, matcher.mask)[0]
             assert token < len(self.tokenizer)
             if token in self.end_tokens:
                 outputs.append(Output(token, stream.finish(), "stop"))

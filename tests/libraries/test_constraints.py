@@ -4,6 +4,7 @@ import json
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from tokenizers import pre_tokenizers
 
@@ -12,7 +13,8 @@ from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.constraints.string_formats import FORMATS
 from coterie.llm.generation.engine import Engine
-from coterie.llm.generation.request import InvalidRequest, Request, Sampling
+from coterie.llm.generation.request import Constraint, InvalidRequest, Request, Sampling
+from coterie.llm.generation.sampling import sample_output
 from coterie.llm.responses.cursor import TAG
 from coterie.llm.responses.markup import NAME, ArgumentTags, CallFormat, Markup, Thought
 from coterie.serving.loading.open import open_model
@@ -96,7 +98,7 @@ def test_random_responses_follow_the_rules(name, kind):
     }[kind]
     responses = generator(name, rules, kind)
     assert responses.check(range(3))
-    is_json = '"pair": {' in responses.request.constraint
+    is_json = '"pair": {' in responses.request.constraint.grammar
     assert is_json == (MARKUPS[name].calls.syntax == "json")
 
 
@@ -114,6 +116,16 @@ def test_text_and_thoughts_are_free_but_a_call_that_starts_is_not(kind):
         assert accepts(text)
     for text in (wrong, f"Wait. {wrong}", "<call>", "<think>Hm", f"<think>Hm</think>{wrong}"):
         assert not accepts(text)
+
+
+def test_a_thought_starts_only_if_the_model_prefers_it_to_prose():
+    responses = generator("json", OutputRules(PERSON))
+    mask = responses.vocabulary.matcher(responses.request.constraint).mask
+    prose, thought, brace = responses.tokenizer.convert_tokens_to_ids(["W", "<think>", "{"])
+    logits_V = np.zeros(len(responses.tokenizer), np.float32)
+    for prose_logit, expected in (3, brace), (0, thought):
+        logits_V[[prose, thought, brace]] = prose_logit, 2, 1
+        assert sample_output(logits_V, Sampling(temperature=0), [], 0, None, mask).token == expected
 
 
 def test_calls_without_a_marker_are_told_apart_from_json():
@@ -277,7 +289,7 @@ def test_another_engine_continues_a_response_after_any_token(tokenizer):
     texts = texts_of(generate(engine, requests))
     assert [is_valid(text, PERSON) for text in texts] == [True] * 3
     outputs = generate(engine, requests[:1])
-    free = generate(engine, [replace(requests[0], constraint="", max_tokens=1)])
+    free = generate(engine, [replace(requests[0], constraint=None, max_tokens=1)])
     assert dict(outputs[0].top_logprobs) == pytest.approx(dict(free[0].top_logprobs))
     tokens = tuple(each.token for each in outputs)
     for num in range(1, len(tokens), 7):
@@ -287,7 +299,7 @@ def test_another_engine_continues_a_response_after_any_token(tokenizer):
 
 def test_a_grammar_that_fails_ends_only_its_own_request(tokenizer):
     engine, requests = Engine(padded_model(tokenizer), tokenizer), requests_for(tokenizer)
-    dead_end = replace(requests[0], constraint='start: "a" endless\nendless: endless "b"')
+    dead_end = replace(requests[0], constraint=Constraint('start: "a" loop\nloop: loop "b"'))
     outputs = generate(engine, [requests[0], dead_end])
     assert "cannot continue" in str(outputs[-1])
     assert any(getattr(each, "finish_reason", None) == "stop" for each in outputs)

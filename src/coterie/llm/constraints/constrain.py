@@ -16,7 +16,7 @@ from coterie.llm.constraints.matcher import Vocabulary, vocabulary_of
 from coterie.llm.constraints.response import ResponseGrammar
 from coterie.llm.constraints.rules import OutputRules, Unenforceable
 from coterie.llm.constraints.schema import DEFINITIONS, Schema, as_mapping, enforceable
-from coterie.llm.generation.request import InvalidRequest, Request
+from coterie.llm.generation.request import Constraint, InvalidRequest, Request
 from coterie.llm.responses.markup import Markup
 
 MAX_TOOLS = 256
@@ -52,8 +52,19 @@ def constrained(
     with _blaming("tools" if rules.schema is None else "response_format", _subject(rules)):
         if len(rules.functions) > MAX_TOOLS:
             raise Unenforceable(f"There are more than {MAX_TOOLS} tools. Send fewer.")
-        grammar = _checked_grammar(vocabulary_of(tokenizer, end_tokens), rules, markup)
-    return replace(request, constraint=grammar)
+        vocabulary = vocabulary_of(tokenizer, end_tokens)
+        grammar = _checked_grammar(vocabulary, rules, markup)
+    return replace(request, constraint=Constraint(grammar, _thought_token(vocabulary, markup)))
+
+
+def _thought_token(vocabulary: Vocabulary, markup: Markup) -> int | None:
+    """Return the token that only opens a thought.
+
+    A model that wants to answer in prose must not be pushed into a thought that it cannot end.
+    """
+    first = vocabulary.split(markup.thought.opening.strip())[0] if markup.thought else None
+    others = vocabulary.split(repr(replace(markup, thought=None)))
+    return first if isinstance(first, int) and first not in others else None
 
 
 def _subject(rules: OutputRules) -> str:

@@ -13,7 +13,7 @@ from coterie.config.installed import require_package
 from coterie.errors import quoted
 from coterie.llm.constraints.rules import Unenforceable
 from coterie.llm.constraints.trial import compile_error
-from coterie.llm.generation.request import GenerationError
+from coterie.llm.generation.request import Constraint, GenerationError, Mask
 
 MAX_GRAMMARS = 128  # more than the requests that an engine queues, so that it compiles none
 
@@ -75,10 +75,11 @@ class Vocabulary:
         if isinstance(compiled := self._compiled(grammar), str):
             raise Unenforceable(f"llguidance cannot compile it ({compiled}). Simplify it.")
 
-    def matcher(self, grammar: str, generated: Iterable[int] = ()) -> Matcher:
+    def matcher(self, constraint: Constraint, generated: Iterable[int] = ()) -> Matcher:
         """Return the state of a response that has these tokens so far."""
-        self.check(grammar)
-        return Matcher(self._compiled(grammar).deep_copy(), self.end_tokens, generated)
+        self.check(constraint.grammar)
+        start = self._compiled(constraint.grammar).deep_copy()
+        return Matcher(start, self.end_tokens, constraint.thought_token, generated)
 
 
 def vocabulary_of(tokenizer: Any, end_tokens: Collection[int]) -> Vocabulary:
@@ -118,10 +119,16 @@ def _reason(error: str) -> str:
 
 
 class Matcher:
-    """The state of one response. `allowed` has a bit for each token, lowest bit first."""
+    """The state of one response. `mask` has the tokens that may come next."""
 
-    def __init__(self, matcher: Any, end_tokens: Collection[int], generated: Iterable[int]) -> None:
-        self._matcher, self._end_tokens = matcher, end_tokens
+    def __init__(
+        self,
+        matcher: Any,
+        end_tokens: Collection[int],
+        thought_token: int | None,
+        generated: Iterable[int],
+    ) -> None:
+        self._matcher, self._end_tokens, self._thought_token = matcher, end_tokens, thought_token
         self.advance(*generated)
 
     def advance(self, *tokens: int) -> None:
@@ -136,4 +143,4 @@ class Matcher:
         if not self._matcher.is_accepting():  # An end token may also be ordinary text.
             for token in self._end_tokens:
                 allowed[token // 8] &= ~(1 << token % 8)
-        self.allowed = bytes(allowed)
+        self.mask = Mask(bytes(allowed), self._thought_token)

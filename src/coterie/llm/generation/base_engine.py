@@ -15,6 +15,7 @@ from coterie.llm.generation.request import (
     FinishReason,
     GenerationError,
     Limits,
+    Mask,
     Output,
     Request,
     Sampled,
@@ -39,9 +40,9 @@ class Response:
     matcher: Matcher | None = None  # for a request with a constraint
 
     @property
-    def allowed(self) -> bytes | None:
-        """A bit for each token that may come next, or None if all may."""
-        return None if self.matcher is None else self.matcher.allowed
+    def mask(self) -> Mask | None:
+        """The tokens that may come next, or None if all may."""
+        return None if self.matcher is None else self.matcher.mask
 
 
 class BaseEngine(ABC):

@@ -110,7 +110,7 @@ class Engine(BaseEngine):
             tokens,
             len(request.prompt),
             request.logprobs,
-            response.allowed,
+            response.mask,
         )
         return self._extend(response, sampled)
 

@@ -73,6 +73,21 @@ class Sampling:
 
 
 @dataclass(frozen=True)
+class Constraint:
+    """A grammar that a response must follow. `llm.constraints` writes it."""
+
+    grammar: str
+    thought_token: int | None = None  # opens a thought, which the grammar allows but never forces
+
+
+class Mask(NamedTuple):
+    """The tokens that may come next."""
+
+    bits: bytes  # one for each token, lowest bit first
+    unforced: int | None = None  # a token that is chosen only if it would also be without the mask
+
+
+@dataclass(frozen=True)
 class Request:
     """A tokenized prompt, and how to continue it."""
 
@@ -85,7 +100,7 @@ class Request:
     skip_special_tokens: bool = True
     ignore_eos: bool = False
     images: Any = None  # the `ImageInputs` of a prompt with images
-    constraint: str = ""  # a grammar that the response must follow, from `llm.constraints`
+    constraint: Constraint | None = None
     adapter: str = ""  # the name of the LoRA adapter, if the engine has several
     prompt_logprobs: int | None = None  # like `logprobs`, for the tokens of the prompt
 

@@ -11,7 +11,7 @@ import math
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.llm.generation.request import GenerationError, Sampled, Sampling
+from coterie.llm.generation.request import GenerationError, Mask, Sampled, Sampling
 
 Logits = NDArray[np.float32]
 
@@ -24,19 +24,22 @@ def sample_output(
     tokens: list[int],
     num_prompt: int,
     num_top: int | None,
-    allowed: bytes | None = None,
+    mask: Mask | None = None,
 ) -> Sampled:
     """Choose the next token, or raise `GenerationError` if the logits are not finite.
 
-    `allowed` has a bit for each token that may be chosen. It does not affect log-probabilities.
+    The mask does not affect log-probabilities.
     """
     if not np.isfinite(logits_V.max()):
         raise GenerationError(
             "The model computed logits that are not finite. Check whether its training "
             "diverged, or load it in float32."
         )
-    masked_V = logits_V if allowed is None else _masked(logits_V, allowed)
+    masked_V = logits_V if mask is None else _masked(logits_V, mask.bits)
     token = sample(masked_V, sampling, tokens, num_prompt)
+    if mask and token == mask.unforced and token != sample(logits_V, sampling, tokens, num_prompt):
+        masked_V[token] = -np.inf
+        token = sample(masked_V, sampling, tokens, num_prompt)
     if num_top is None:
         return Sampled(token)
     return Sampled(token, *log_probabilities(logits_V, token, num_top))
@@ -80,9 +83,9 @@ def log_probabilities(
     return float(logprobs_V[token]), tuple((each, float(logprobs_V[each])) for each in top)
 
 
-def _masked(logits_V: Logits, allowed: bytes) -> Logits:
+def _masked(logits_V: Logits, bits: bytes) -> Logits:
     """Rule out tokens, including those that only pad the model's vocabulary."""
-    bits_V = np.unpackbits(np.frombuffer(allowed, np.uint8), count=len(logits_V), bitorder="little")
+    bits_V = np.unpackbits(np.frombuffer(bits, np.uint8), count=len(logits_V), bitorder="little")
     masked_V: Logits = np.where(bits_V.view(bool), logits_V, np.float32(-np.inf))
     if masked_V.max() == -np.inf:
         raise GenerationError(

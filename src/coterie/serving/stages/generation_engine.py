@@ -177,7 +177,7 @@ class StagedEngine(BaseEngine):
     def _send(self, replica: _Replica, batch: Batch) -> None:
         ready = [self._responses[chunk.id] for chunk in batch.chunks if chunk.needs_logits]
         samplings = [
-            write_sampling(each.request, each.sequence.tokens, each.allowed) for each in ready
+            write_sampling(each.request, each.sequence.tokens, each.mask) for each in ready
         ]
         future = replica.pipeline.submit(Pass(replica.num_sent, batch, samplings))
         future.add_done_callback(lambda done: self._done.put((replica, batch, done)))

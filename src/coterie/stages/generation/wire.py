@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Mapping
 from typing import Any
 
-from coterie.llm.generation.request import GenerationError, Request, Sampled, Sampling
+from coterie.llm.generation.request import GenerationError, Mask, Request, Sampled, Sampling
 from coterie.llm.generation.sampling import Logits, has_penalties, sample_output
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Release, Snapshots
 
@@ -37,7 +37,7 @@ def _read_change(fields: list[Any]) -> Change:
     return Release(*fields) if len(fields) == 1 else Allocate(*fields)
 
 
-def write_sampling(request: Request, tokens: list[int], allowed: bytes | None = None) -> Json:
+def write_sampling(request: Request, tokens: list[int], mask: Mask | None = None) -> Json:
     """Describe how the token after `tokens` is chosen.
 
     A stage gets the mask of a constraint instead of its grammar, so it needs no tokenizer, and
@@ -49,7 +49,7 @@ def write_sampling(request: Request, tokens: list[int], allowed: bytes | None = 
         "position": len(tokens),
         "num_prompt": len(request.prompt),
         "num_top": request.logprobs,
-        "allowed": allowed and base64.b64encode(zlib.compress(allowed, 1)).decode(),
+        "mask": mask and [base64.b64encode(zlib.compress(mask.bits, 1)).decode(), mask.unforced],
     }
 
 
@@ -57,10 +57,11 @@ def sample_as_written(logits_V: Logits, values: Mapping[str, Any]) -> Sampled | 
     """Choose a token as `write_sampling` has described, or return why that is impossible."""
     tokens = values["tokens"] or [0] * values["position"]
     sampling = Sampling(**values["sampling"])
-    allowed = values["allowed"] and zlib.decompress(base64.b64decode(values["allowed"]))
+    if mask := values["mask"]:
+        mask = Mask(zlib.decompress(base64.b64decode(mask[0])), mask[1])
     try:
         return sample_output(
-            logits_V, sampling, tokens, values["num_prompt"], values["num_top"], allowed
+            logits_V, sampling, tokens, values["num_prompt"], values["num_top"], mask
         )
     except GenerationError as error:
         return str(error)
