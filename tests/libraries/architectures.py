@@ -38,6 +38,7 @@ SIZES = {  # The first pattern that matches a key decides. A smaller default is 
     r"(.*_)?(hidden_size|embed_dim|d_model|embedding_(size|dim))|n_embd|emb_dim|hidden_dim": WIDTH,
     r"word_embed_proj_dim|projection_dim|lru_width|output_proj_dims": WIDTH,
     r".*(intermediate_size|ffn_dim|ffn_hidden_size).*|n_inner|d_inner|dff|d_ff|dim_ff": 32,
+    r"index(er)?_n_heads": 32,  # Fewer give scores of exactly 0, and `topk` breaks ties by length.
     r"mamba_(n|num)_heads|n_mamba_heads": 8,
     r".*(key_value|kv|key)_n?_?heads|num_query_groups": 2,
     r".*heads|n_head": NUM_HEADS,
@@ -46,7 +47,7 @@ SIZES = {  # The first pattern that matches a key decides. A smaller default is 
     r".*(d_state|state_size)|(mamba_)?chunk_size": 16,
     r".*(experts_per_tok(en)?|top_?k_experts)|moe_(top_?)?k": 2,
     r".*(num|n)_(local_|routed_)?experts?|zero_expert_num": 4,
-    r"n_group|topk_group|first_k_dense_replace|num_dense_layers": 1,
+    r"n_group|num_expert_group|topk_group|first_k_dense_replace|num_dense_layers": 1,
     r"(.*_)?(sliding_window(_size)?|window_size)|attention_chunk_size|index_topk": WINDOW,
     BLOCKS: NUM_BLOCKS,
 }
@@ -66,7 +67,7 @@ ROUTED = dict(n_routed_experts=4, num_experts_per_tok=2, n_shared_experts=1)
 SHARING = dict(layer_types=[S, F] * 3, num_hidden_layers=6, num_kv_shared_layers=2)
 MARKERS = dict(vision_start_token_id=270)
 SMALL_VQ = dict(base_channels=32, latent_channels=32, channel_multiplier=[1], num_res_blocks=1)
-INDEXER = dict(indexer_n_heads=2, indexer_kv_heads=1, indexer_head_dim=16, indexer_budget=WINDOW)
+INDEXER = dict(indexer_n_heads=32, indexer_kv_heads=1, indexer_head_dim=16, indexer_budget=WINDOW)
 IMAGE_WORDS = {"<image>": 280, "<|extra_200|>": 281, "IMGIMGAZ": 282, "<|visual token 0|>": 283}
 
 
@@ -95,6 +96,7 @@ CHANGES: dict[str, dict[str, Any]] = {
     "deepseek_ocr2_sam_vision_model": dict(downsample_channels=[16, WIDTH], mlp_dim=32),
     "deepseek_v2": ROUTED,
     "diffusion_gemma_text": dict(num_experts=4, top_k_experts=2, moe_intermediate_size=16),
+    "doge": dict(keep_window_size=2048),  # Equal tokens have equal scores.
     "dory": dict(layer_types=[S, F] * 2, n_input_layers=1, n_recurrent_layers=2, n_output_layers=1),
     "dots1": dict(ROUTED, first_k_dense_replace=1),
     "dots3_note_text": dict(per_layer_config={}),
@@ -185,6 +187,10 @@ def _settings(config: Any, is_text: bool = True) -> dict[str, Any]:
     """Return the arguments of a tiny configuration. Derived values are left to the library."""
     values = config.to_dict()
     defaults = {each.name: each.default for each in dataclasses.fields(config)}
+    aliases = {
+        name: values[alias] for name, alias in config.attribute_map.items() if alias in values
+    }
+    values |= {name: value for name, value in aliases.items() if name in defaults}
     num_blocks = next((v for k, v in values.items() if re.fullmatch(BLOCKS, k)), None)
     num_blocks = num_blocks or len(values.get("layer_types") or ())
     per_block = {k: v for k, v in values.items() if isinstance(v, list) and len(v) == num_blocks}

@@ -307,6 +307,7 @@ FAMILIES = {
                 ngram_vocab_size_base=100,
                 make_ngram_vocab_size_divisible_by=8,
                 split_ngram_parts=4,
+                indexer_n_heads=32,  # Fewer would give scores of exactly 0, and thus ties.
                 indexer_head_dim=16,
                 indexer_budget=WINDOW,
                 indexer_compress_ratio=2,
