@@ -79,6 +79,7 @@ CHANGES: dict[str, dict[str, Any]] = {
     "apertus1p5": dict(image_token_offset=272, audio_token_offset=276),
     "apertus1p5_vision_tokenizer": dict(SMALL_VQ, codebook_size=4),
     "wavtokenizer_encoder": dict(codebook_dim=WIDTH, codebook_size=4, num_filters=2),
+    "axk2": dict(index_n_heads=32),
     "bamba": dict(attn_layer_indices=[1, 3]),
     "blt": dict(encoder_hash_byte_group_vocab=50),
     "blt_local_encoder": dict(hidden_size_global=WIDTH),

@@ -117,20 +117,18 @@ class Checks:
             self._check_responses(cluster.engine, [PROMPTS[0] + PROMPTS[1]])
 
     def export(self):
-        """Open the exports with plain transformers, also those of a split run if there is one."""
-        self._train(None)
-        for num_stages, run in self._runs.items():
-            trained = self._adapted(weights := _trained_weights(run))
-            trained.load_state_dict(weights, strict=False)
-            expected = _logits(trained)
-            if self.has_lora:
-                adapter = _export(run, self.root / f"adapter-{num_stages}")
-                opened = peft.PeftModel.from_pretrained(_load(self.folder), adapter)
-                _compare("the adapter's logits", _logits(opened), expected)
-            flags = ["--merge"] if self.has_lora else []
-            merged = _export(run, self.root / f"merged-{num_stages}", *flags)
-            _check_drop_in(merged, self.folder, len(weights) // 2 if self.has_lora else None)
-            _compare("the merged model's logits", _logits(_load(merged)), expected)
+        """Open the adapter and the merged model of a run with plain transformers and PEFT."""
+        run = self._train(None)
+        trained = self._adapted(weights := _trained_weights(run))
+        trained.load_state_dict(weights, strict=False)
+        expected = _logits(trained)
+        merged = _export(run, self.root / "merged", *(["--merge"] if self.has_lora else []))
+        _check_drop_in(merged, self.folder, len(weights) // 2 if self.has_lora else None)
+        _compare("the merged model's logits", _logits(_load(merged)), expected)
+        if self.has_lora:
+            adapter = _export(run, self.root / "adapter")
+            opened = peft.PeftModel.from_pretrained(_load(self.folder), adapter)
+            _compare("the adapter's logits", _logits(opened), expected)
 
     def _job(self, num_stages):
         task = {

@@ -132,7 +132,8 @@ def _is_model(module: nn.Module) -> bool:
 def _inner_encoders(text: nn.Module) -> list[nn.Module]:
     """Return the other models that a text model contains, such as the vision tower of Idefics."""
     embeddings = _embeddings(text)
-    return [part for part in text.modules() if _is_model(part) and embeddings not in part.modules()]
+    models = (part for part in text.modules() if _is_model(part))
+    return [part for part in models if embeddings not in {*part.modules()}]
 
 
 def _ancestors(root: nn.Module, module: nn.Module | None) -> list[nn.Module]:
