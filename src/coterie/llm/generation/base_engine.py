@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Generator, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.errors import CoterieError, quoted
@@ -38,6 +38,15 @@ class Response:
     text: TextStream
     context_tokens: int  # the limit when the request arrived
     matcher: Matcher | None = None  # for a request with a constraint
+    # The prompt's tokens by position, since a preempted sequence scores some of them again.
+    scores: dict[int, Sampled] = field(default_factory=dict)
+
+    @property
+    def is_scoring(self) -> bool:
+        """Whether the next output must have the log-probabilities of the prompt."""
+        request = self.request
+        is_first = len(self.sequence.tokens) == len(request.prompt) + len(request.generated)
+        return is_first and request.prompt_logprobs is not None
 
     @property
     def mask(self) -> Mask | None:
@@ -82,6 +91,8 @@ class BaseEngine(ABC):
         """Queue a request and return its id, or raise `InvalidRequest`."""
         self.limits.check(request)
         sequence = Sequence(next(self._ids), [*request.prompt, *request.generated])
+        if request.prompt_logprobs is not None:
+            sequence.num_targets = len(request.prompt) - 1
         text = TextStream(self.tokenizer, request)
         matcher = None
         if request.constraint:
@@ -132,6 +143,8 @@ class BaseEngine(ABC):
     def _extend(self, response: Response, sampled: Sampled) -> Output:
         """Add a token to a response, and end the response if that was its last."""
         sequence = response.sequence
+        scored = range(1, len(response.request.prompt)) if response.is_scoring else ()
+        scores, sequence.num_targets = tuple(map(response.scores.pop, scored)), 0
         sequence.tokens.append(sampled.token)
         text, reason = self._decode(response, sampled.token)
         if reason is not None:
@@ -146,6 +159,7 @@ class BaseEngine(ABC):
             sampled.logprob,
             sampled.top,
             num_cached,
+            scores,
             stop=response.text.stop,
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from coterie.errors import JobError, format_size
 from coterie.llm.generation.base_engine import (
     BaseEngine,
+    Response,
     StepOutputs,
     as_failure,
     end_tokens,
@@ -19,9 +21,10 @@ from coterie.llm.generation.base_engine import (
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.llm.generation.image_responses import ImageResponses
 from coterie.llm.generation.request import Limits, Output
-from coterie.llm.generation.sampling import Logits, sample_output
-from coterie.llm.generation.scheduler import Chunk, Scheduler, Sequence
+from coterie.llm.generation.sampling import Logits, sample_output, score
+from coterie.llm.generation.scheduler import MAX_SCORED_TOKENS, Chunk, Scheduler, Sequence
 from coterie.llm.generation.whole_model import whole_model_runner
+from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
@@ -84,28 +87,38 @@ class Engine(BaseEngine):
         texts, image_chunks = self._images.take(batch, with_images)
         try:
             with torch.inference_mode():
-                rows = self._runner.run(texts)[0].float().cpu().numpy() if texts.chunks else ()
+                rows = _as_array(self._runner.run(texts)[0]) if texts.chunks else ()
         except Exception as error:
             return self._fail_running(error)
         self._scheduler.advance(batch)
-        ready = [chunk for chunk in texts.chunks if chunk.needs_logits]
         outputs: StepOutputs = []
-        for chunk, logits_V in (*zip(ready, rows, strict=True), *((c, None) for c in image_chunks)):
+        for chunk, logits_NV in (*_by_chunk(texts.chunks, rows), *((c, ()) for c in image_chunks)):
             try:
-                outputs.append((chunk.id, self._continue(chunk, logits_V)))
+                self._score(chunk, logits_NV)
+                if chunk.needs_logits:
+                    outputs.append((chunk.id, self._continue(chunk, logits_NV)))
             except Exception as error:  # One response must not end the others.
                 self.cancel(chunk.id)
                 outputs.append((chunk.id, as_failure(error)))
         return outputs
 
-    def _continue(self, chunk: Chunk, logits_V: Logits | None) -> Output:
+    def _score(self, chunk: Chunk, logits_NV: Any) -> None:
+        """Record the log-probabilities of the prompt's tokens that a chunk predicts."""
+        response = self._responses[chunk.id]
+        if chunk.targets:
+            _record_scores(response, chunk.start, logits_NV[: len(chunk.targets)])
+        elif response.is_scoring and not self._runner.layout.splits_prompts:
+            parts = whole_prompt_logits(self.module, response.request.prompt, MAX_SCORED_TOKENS)
+            _record_scores(response, 0, (row for each in parts for row in _as_array(each)))
+
+    def _continue(self, chunk: Chunk, logits_NV: Any) -> Output:
         """Sample the token after a chunk. The logits of a response to images are computed here."""
         response = self._responses[chunk.id]
         request, tokens = response.request, response.sequence.tokens
-        if logits_V is None:
-            logits_V = self._images.logits(chunk, request.images).float().cpu().numpy()
+        if request.images:
+            logits_NV = _as_array(self._images.logits(chunk, request.images)[None])
         sampled = sample_output(
-            logits_V,
+            logits_NV[-1],
             request.sampling,
             tokens,
             len(request.prompt),
@@ -117,6 +130,8 @@ class Engine(BaseEngine):
     def _enqueue(self, sequence: Sequence) -> None:
         # Equal tokens may stand for different images.
         sequence.is_private = self._responses[sequence.id].request.images is not None
+        if not self._runner.layout.splits_prompts:  # One pass would hold all of their logits.
+            sequence.num_targets = 0
         self._scheduler.add(sequence)
 
     def _remove(self, sequence: Sequence) -> None:
@@ -138,6 +153,24 @@ class Engine(BaseEngine):
         self._scheduler = replace(self._scheduler)
         self._runner.clear()
         self._images.clear()
+
+
+def _as_array(logits: torch.Tensor) -> Logits:
+    return logits.float().cpu().numpy()
+
+
+def _by_chunk(chunks: Iterable[Chunk], logits_NV: Any) -> Iterator[tuple[Chunk, Logits]]:
+    start = 0
+    for chunk in chunks:
+        end = start + len(chunk.logit_rows)
+        yield chunk, logits_NV[start:end]
+        start = end
+
+
+def _record_scores(response: Response, start: int, rows: Iterable[Logits]) -> None:
+    prompt, num_top = response.request.prompt, response.request.prompt_logprobs or 0
+    for position, logits_V in enumerate(rows, start + 1):
+        response.scores[position] = score(logits_V, prompt[position], num_top)
 
 
 def _cache_budget(

@@ -122,6 +122,11 @@ class Request:
                 "`ignore_eos`.",
                 "ignore_eos",
             )
+        if self.images is not None and self.prompt_logprobs is not None:
+            raise InvalidRequest(
+                "The tokens of an image have no log-probabilities. Score a prompt without images.",
+                "prompt_logprobs",
+            )
         for num_top in self.logprobs, self.prompt_logprobs:
             if num_top is not None and not 0 <= num_top <= MAX_LOGPROBS:
                 raise InvalidRequest(

@@ -2,7 +2,7 @@
 
 Shape suffixes: T tokens of a chunk or batch, W the width of the hidden state, and N the rows of the
 output. A shard returns one row for each token. A whole model takes no hidden state, and returns the
-logits of each chunk that needs them.
+logits of each chunk's `logit_rows`.
 """
 
 from __future__ import annotations

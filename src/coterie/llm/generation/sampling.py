@@ -30,11 +30,7 @@ def sample_output(
 
     The mask does not affect log-probabilities.
     """
-    if not np.isfinite(logits_V.max()):
-        raise GenerationError(
-            "The model computed logits that are not finite. Check whether its training "
-            "diverged, or load it in float32."
-        )
+    _check_finite(logits_V)
     masked_V = logits_V if mask is None else _masked(logits_V, mask.bits)
     token = sample(masked_V, sampling, tokens, num_prompt)
     if mask and token == mask.unforced and token != sample(logits_V, sampling, tokens, num_prompt):
@@ -43,6 +39,20 @@ def sample_output(
     if num_top is None:
         return Sampled(token)
     return Sampled(token, *log_probabilities(logits_V, token, num_top))
+
+
+def score(logits_V: Logits, token: int, num_top: int) -> Sampled:
+    """Describe a token of a prompt, or raise `GenerationError` if the logits are not finite."""
+    _check_finite(logits_V)
+    return Sampled(token, *log_probabilities(logits_V, token, num_top))
+
+
+def _check_finite(logits_V: Logits) -> None:
+    if not np.isfinite(logits_V.max()):
+        raise GenerationError(
+            "The model computed logits that are not finite. Check whether its training "
+            "diverged, or load it in float32."
+        )
 
 
 def has_penalties(sampling: Sampling) -> bool:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ PREFIX_BLOCK_TOKENS = 16
 REWRITTEN_TOKENS = 32
 # A response keeps two snapshots, because the template may also trim the text before the newer one.
 SNAPSHOT_INTERVAL_TOKENS, RESPONSE_SNAPSHOTS = 64, 2
+MAX_SCORED_TOKENS = 128  # of one batch, because the logits of each can take a megabyte
 
 
 @dataclass(eq=False)
@@ -39,6 +41,7 @@ class Sequence:
     num_reused: int = 0  # those of them that were copied from another cache
     capacity: int = 0  # the tokens that the cache has room for
     is_private: bool = False  # If so, its prompt is read in one call, and no prefix is shared.
+    num_targets: int = 0  # the tokens after the first whose log-probabilities are still needed
     num_prompt: int = field(init=False)
     snapshots: tuple[int, ...] = ()  # the lengths of the prefixes that the cache can return to
     stops: tuple[int, ...] = ()  # the positions in the prompt at which to take a snapshot
@@ -84,6 +87,26 @@ class Chunk(NamedTuple):
     start: int
     tokens: tuple[int, ...]
     needs_logits: bool  # true if the chunk ends with the sequence's last token
+    targets: tuple[int, ...] = ()  # the prompt's next token for each leading token that is scored
+
+    @property
+    def logit_rows(self) -> list[int]:
+        """The indices of the tokens whose logits are needed."""
+        return [*range(len(self.targets)), *[len(self.tokens) - 1] * self.needs_logits]
+
+
+def logit_rows(chunks: Iterable[Chunk]) -> list[int]:
+    """Return the indices of the tokens whose logits are needed, if the chunks form one row.
+
+    >>> logit_rows([Chunk(0, 0, (5, 6), False), Chunk(1, 0, (7, 8, 9), True, targets=(8, 9))])
+    [2, 3, 4]
+    """
+    rows: list[int] = []
+    start = 0
+    for chunk in chunks:
+        rows += (start + row for row in chunk.logit_rows)
+        start += len(chunk.tokens)
+    return rows
 
 
 class Batch(NamedTuple):
@@ -221,7 +244,8 @@ class Scheduler:
         return self._splits_prompts and not sequence.is_private
 
     def _sources(self, sequence: Sequence) -> list[Sequence]:
-        others = (*self.running, *self.finished) if self._shares(sequence) else ()
+        can_skip = self._shares(sequence) and not sequence.num_targets  # A cache has no logits.
+        others = (*self.running, *self.finished) if can_skip else ()
         return [other for other in others if self._shares(other)]
 
     def _plan_stops(self, sequence: Sequence) -> tuple[int, ...]:
@@ -254,17 +278,22 @@ class Scheduler:
     def _choose_chunks(self) -> tuple[Chunk, ...]:
         """Take one token from each sequence that is decoding, and fill the batch with prompts."""
         chunks: list[Chunk] = []
-        budget = self.max_batch_tokens
+        budget, max_scored = self.max_batch_tokens, MAX_SCORED_TOKENS
         pending = [each for each in self.running if each.num_pending]
         for sequence in sorted(pending, key=lambda each: each.num_pending > 1):
             if budget <= 0:
                 break
             start, num_pending = sequence.num_computed, sequence.num_pending
-            to_stops = (stop - start for stop in sequence.stops if stop > start)
-            size = min(num_pending, budget, *to_stops) if self._shares(sequence) else num_pending
+            limits = [stop - start for stop in sequence.stops if stop > start]
+            if start < sequence.num_targets:
+                limits.append(max_scored)
+            size = min(num_pending, budget, *limits) if self._shares(sequence) else num_pending
+            if size <= 0:
+                continue
             tokens = tuple(sequence.tokens[start : start + size])
-            chunks.append(Chunk(sequence.id, start, tokens, needs_logits=size == num_pending))
-            budget -= size
+            targets = sequence.tokens[start + 1 : min(start + size, sequence.num_targets) + 1]
+            chunks.append(Chunk(sequence.id, start, tokens, size == num_pending, tuple(targets)))
+            budget, max_scored = budget - size, max_scored - len(targets)
         return tuple(chunks)
 
     def _capacity_for(self, sequence: Sequence) -> int:

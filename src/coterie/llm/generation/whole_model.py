@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -28,7 +27,7 @@ from coterie.llm.generation.linear import can_pack, replace_linear_layers, repla
 from coterie.llm.generation.packed_runner import PackedRunner
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.runner import positions_of
-from coterie.llm.generation.scheduler import Batch, Chunk, Release
+from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
@@ -77,7 +76,7 @@ class WholeModel:
     ) -> tuple[Tensor, Any]:
         """Continue one sequence, and return its logits if they are needed, and its cache."""
         inputs = {**self._inputs([chunk]), **self._options, **options}
-        if not self._options:
+        if chunk.targets or not self._options:
             inputs.pop("logits_to_keep", None)
         if cache is None:
             inputs["attention_mask"] = torch.ones_like(inputs["input_ids"])
@@ -85,23 +84,22 @@ class WholeModel:
         if cache is not None:
             inputs[self._cache_name] = cache
         output = self.model(**inputs, use_cache=True, return_dict=True)
-        last_11V, cache = output.logits[:, -1:], output.get(self._cache_name, cache)
-        return last_11V if chunk.needs_logits else last_11V[:, :0], cache
+        from_end = [row - len(chunk.tokens) for row in chunk.logit_rows]
+        return output.logits[:, from_end], output.get(self._cache_name, cache)
 
     def forward_packed(
         self, chunks: Sequence[Chunk], hidden_1TW: Tensor | None, **options: Any
     ) -> Tensor:
-        """Compute chunks as one row, and return the logits of those that need them."""
-        ends = itertools.accumulate(len(chunk.tokens) for chunk in chunks)
-        last = [end - 1 for chunk, end in zip(chunks, ends, strict=True) if chunk.needs_logits]
+        """Compute chunks as one row, and return the logits that they need."""
+        rows = logit_rows(chunks)
         logits_1BV: Tensor = self.model(
             **self._inputs(chunks),
             **options,
             use_cache=False,
             return_dict=True,
-            logits_to_keep=torch.tensor(last or [0], device=self.device),
+            logits_to_keep=torch.tensor(rows or [0], device=self.device),
         ).logits
-        return logits_1BV[:, : len(last)]
+        return logits_1BV[:, : len(rows)]
 
     def example_input(self, tokens: Sequence[int]) -> None:
         """Return no hidden state, since the model embeds the tokens itself."""

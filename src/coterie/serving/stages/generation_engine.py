@@ -14,12 +14,12 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from coterie.errors import Unavailable
-from coterie.llm.generation.base_engine import BaseEngine, StepOutputs, as_failure
+from coterie.llm.generation.base_engine import BaseEngine, Response, StepOutputs, as_failure
 from coterie.llm.generation.engine_thread import STOPPED
 from coterie.llm.generation.request import GenerationError, Limits, Sampled
-from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
+from coterie.llm.generation.scheduler import Batch, Chunk, Scheduler, Sequence
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
-from coterie.stages.generation.wire import write_sampling
+from coterie.stages.generation.wire import Json, write_sampling, write_scoring
 
 POLL_S = 0.02  # A step returns after this time, so that its caller can add and cancel requests.
 MAX_LOSSES = 4  # without a new token, because the request itself may be what ends the agents
@@ -175,10 +175,12 @@ class StagedEngine(BaseEngine):
                 self._send(replica, batch)
 
     def _send(self, replica: _Replica, batch: Batch) -> None:
-        ready = [self._responses[chunk.id] for chunk in batch.chunks if chunk.needs_logits]
-        samplings = [
-            write_sampling(each.request, each.sequence.tokens, each.mask) for each in ready
-        ]
+        samplings: list[Json] = []
+        for chunk in batch.chunks:
+            each = self._responses[chunk.id]
+            samplings += (write_scoring(each.request, target) for target in chunk.targets)
+            if chunk.needs_logits:
+                samplings.append(write_sampling(each.request, each.sequence.tokens, each.mask))
         future = replica.pipeline.submit(Pass(replica.num_sent, batch, samplings))
         future.add_done_callback(lambda done: self._done.put((replica, batch, done)))
         replica.num_sent += 1
@@ -186,17 +188,14 @@ class StagedEngine(BaseEngine):
 
     def _accept(self, batch: Batch, results: Results) -> StepOutputs:
         outputs: StepOutputs = []
-        ready = [chunk for chunk in batch.chunks if chunk.needs_logits]
-        for chunk, result in zip(ready, results, strict=True):
-            response = self._responses.get(chunk.id)
-            # A sequence that was preempted in flight can be sampled twice at one position.
-            if response is None or len(response.sequence.tokens) != chunk.start + len(chunk.tokens):
+        for chunk, rows in zip(batch.chunks, results, strict=True):
+            if (response := self._responses.get(chunk.id)) is None:
                 continue
-            self._num_losses.pop(chunk.id, None)
             try:
-                if not isinstance(result, Sampled):
-                    raise result
-                outputs.append((chunk.id, self._extend(response, result)))
+                if (sampled := _read_rows(response, chunk, rows)) is None:
+                    continue
+                self._num_losses.pop(chunk.id, None)
+                outputs.append((chunk.id, self._extend(response, sampled)))
             except Exception as error:  # One response must not end the others.
                 outputs.append(self._fail(chunk.id, error))
             self._withdraw_if_too_long(response.sequence)
@@ -212,3 +211,18 @@ class StagedEngine(BaseEngine):
     def _fail(self, request_id: int, cause: Exception) -> tuple[int, GenerationError]:
         self.cancel(request_id)
         return request_id, as_failure(cause)
+
+
+def _read_rows(
+    response: Response, chunk: Chunk, rows: list[Sampled | GenerationError]
+) -> Sampled | None:
+    """Record the scores of a chunk's targets, and return the response's next token if it has it."""
+    for index, row in enumerate(rows):
+        if isinstance(row, GenerationError):
+            raise row
+        if index < len(chunk.targets):
+            response.scores[chunk.start + index + 1] = row
+        # A sequence that was preempted in flight can be sampled twice at one position.
+        elif len(response.sequence.tokens) == chunk.start + len(chunk.tokens):
+            return row
+    return None

@@ -21,7 +21,7 @@ from coterie.transport.data.calls import CallLost
 
 URGENT = -1  # The first stage would be idle while an embedding waits behind whole batches.
 
-Results = list[Sampled | GenerationError]  # one for each chunk that needs logits
+Results = list[list[Sampled | GenerationError]]  # for each of the `logit_rows` of each chunk
 
 
 class Pass(NamedTuple):
@@ -29,7 +29,7 @@ class Pass(NamedTuple):
 
     number: int  # counts from 0, which makes the stages drop their caches
     batch: Batch
-    samplings: list[Json]
+    samplings: list[Json]  # one for each of the batch's `logit_rows`
 
 
 @dataclass
@@ -87,7 +87,8 @@ class GenerationPipeline:
         response = await self._forward(
             self.agents[-1], {**values, "samplings": work.samplings}, tensors
         )
-        results = [read_sampled(each) for each in response.values["sampled"]]
+        sampled = map(read_sampled, response.values["sampled"])
+        results = [[next(sampled) for _ in chunk.logit_rows] for chunk in work.batch.chunks]
         self._keep_embeddings(work, results, response)
         return results
 
@@ -110,8 +111,9 @@ class GenerationPipeline:
         for change in work.batch.changes:
             if isinstance(change, Release):
                 self._embedded.pop(change.id, None)
-        ready = [chunk for chunk in work.batch.chunks if chunk.needs_logits]
-        for row, (chunk, result) in enumerate(zip(ready, results, strict=True)):
+        pairs = zip(work.batch.chunks, results, strict=True)
+        ready = [(chunk, rows[-1]) for chunk, rows in pairs if chunk.needs_logits]
+        for row, (chunk, result) in enumerate(ready):
             if isinstance(result, Sampled):
                 following = Chunk(chunk.id, chunk.start + len(chunk.tokens), (result.token,), True)
                 self._embedded[chunk.id] = following, response.tensors["hidden"][:, row : row + 1]

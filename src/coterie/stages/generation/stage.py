@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import itertools
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -23,7 +22,7 @@ from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError
 from coterie.llm.generation.runner import Runner
-from coterie.llm.generation.scheduler import Batch
+from coterie.llm.generation.scheduler import Batch, logit_rows
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.machine.torch_device import device_free_bytes, empty_cache, has_bfloat16, used_bytes
 from coterie.model_split import Shard
@@ -163,9 +162,7 @@ class GenerationStage:
     def _sample(self, batch: Batch, hidden_1TH: Tensor, samplings: Sequence[Json]) -> Message:
         if not samplings:
             return Message({"sampled": []})
-        ends = itertools.accumulate(len(chunk.tokens) for chunk in batch.chunks)
-        last = [end - 1 for c, end in zip(batch.chunks, ends, strict=True) if c.needs_logits]
-        parts = torch.split(hidden_1TH[:, last], LOGIT_ROWS, 1)
+        parts = torch.split(hidden_1TH[:, logit_rows(batch.chunks)], LOGIT_ROWS, 1)
         rows = (row for part in parts for row in self.shard.logits(part)[0].float().cpu().numpy())
         sampled = list(map(sample_as_written, rows, samplings))
         chunks = [
@@ -174,8 +171,9 @@ class GenerationStage:
                 [0 if isinstance(each, str) else each.token],
             )
             for how, each in zip(samplings, sampled, strict=True)
+            if "position" in how
         ]
-        return Message({"sampled": sampled}, {"hidden": self._embed(chunks)})
+        return Message({"sampled": sampled}, {"hidden": self._embed(chunks)} if chunks else {})
 
     def _embed(self, chunks: Sequence[Any]) -> Tensor:
         tokens = [torch.tensor(each) for _, each in chunks]

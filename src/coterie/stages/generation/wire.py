@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from coterie.llm.generation.request import GenerationError, Mask, Request, Sampled, Sampling
-from coterie.llm.generation.sampling import Logits, has_penalties, sample_output
+from coterie.llm.generation.sampling import Logits, has_penalties, sample_output, score
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Release, Snapshots
 
 Json = dict[str, Any]
@@ -16,18 +16,21 @@ Json = dict[str, Any]
 
 def write_batch(batch: Batch) -> Json:
     """Describe a batch without its tokens, which blocks do not need."""
-    chunks = [[each.id, each.start, len(each.tokens), each.needs_logits] for each in batch.chunks]
+    chunks = [[c.id, c.start, len(c.tokens), c.needs_logits, len(c.targets)] for c in batch.chunks]
     return {"changes": [list(change) for change in batch.changes], "chunks": chunks}
 
 
 def read_batch(values: Mapping[str, Any]) -> Batch:
     """Restore a batch, with zeros for its tokens.
 
-    >>> read_batch(write_batch(Batch((Release(3),), (Chunk(4, 9, (7,), True),))))
-    Batch(changes=(Release(id=3),), chunks=(Chunk(id=4, start=9, tokens=(0,), needs_logits=True),))
+    >>> read_batch(write_batch(Batch((), (Chunk(4, 9, (7,), False, (8,)),)))).chunks
+    (Chunk(id=4, start=9, tokens=(0,), needs_logits=False, targets=(0,)),)
     """
     changes = map(_read_change, values["changes"])
-    chunks = (Chunk(key, start, (0,) * size, last) for key, start, size, last in values["chunks"])
+    chunks = (
+        Chunk(key, start, (0,) * size, needs_logits, (0,) * num_targets)
+        for key, start, size, needs_logits, num_targets in values["chunks"]
+    )
     return Batch(tuple(changes), tuple(chunks))
 
 
@@ -53,18 +56,27 @@ def write_sampling(request: Request, tokens: list[int], mask: Mask | None = None
     }
 
 
+def write_scoring(request: Request, target: int) -> Json:
+    """Describe a token of the prompt, which is scored instead of chosen."""
+    return {"target": target, "num_top": request.prompt_logprobs}
+
+
 def sample_as_written(logits_V: Logits, values: Mapping[str, Any]) -> Sampled | str:
-    """Choose a token as `write_sampling` has described, or return why that is impossible."""
+    """Follow `write_sampling` or `write_scoring`, or return why that is impossible."""
+    try:
+        if "target" in values:
+            return score(logits_V, values["target"], values["num_top"])
+        return _sample(logits_V, values)
+    except GenerationError as error:
+        return str(error)
+
+
+def _sample(logits_V: Logits, values: Mapping[str, Any]) -> Sampled:
     tokens = values["tokens"] or [0] * values["position"]
     sampling = Sampling(**values["sampling"])
     if mask := values["mask"]:
         mask = Mask(zlib.decompress(base64.b64decode(mask[0])), mask[1])
-    try:
-        return sample_output(
-            logits_V, sampling, tokens, values["num_prompt"], values["num_top"], mask
-        )
-    except GenerationError as error:
-        return str(error)
+    return sample_output(logits_V, sampling, tokens, values["num_prompt"], values["num_top"], mask)
 
 
 def read_sampled(value: Any) -> Sampled | GenerationError:
