@@ -397,7 +397,9 @@ def test_an_echo_scores_the_prompt_as_transformers_does(folder, post, max_tokens
         found = post(COMPLETIONS, prompt=prompt, echo=True, logprobs=1, max_tokens=max_tokens).json
         (choice,) = found["choices"]
         assert (choice["text"], found["usage"]["completion_tokens"]) == ("Où?<|act|>x", max_tokens)
-        assert choice["logprobs"]["token_logprobs"] == pytest.approx([None, *expected], abs=1e-3)
+        assert choice["logprobs"]["token_logprobs"] == pytest.approx(
+            [None, *map(float, expected)], abs=1e-3
+        )
         assert choice["logprobs"]["text_offset"][:6] == [0, 1, 2, 2, 3, 10]
 
 
