@@ -69,7 +69,7 @@ OPTION_SECTIONS = {
         EVERYDAY: "port host name replicas invite wait",
         **_LOADING,
         **_LARGE,
-        "Security": "token-file tls-cert tls-key",
+        "Security": "token-file allow-origin tls-cert tls-key",
         "Limits": "max-batch max-body-mb max-wait-s",
         "Other machines": "listen ship keys engine ray-address",
     },

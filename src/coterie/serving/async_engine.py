@@ -17,6 +17,7 @@ from coterie.llm.generation.engine_thread import EngineThread
 from coterie.llm.generation.request import Output, Request
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.serving.batching import HANGS, MIN_SILENCE_S, SILENT_WAITS, Overloaded, Stalled
+from coterie.serving.figures import GenerationFigures
 
 if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
@@ -47,6 +48,7 @@ class AsyncEngine:
         self.model, self._max_wait_s, self._on_hang = model, max_wait_s, on_hang
         self._thread = EngineThread(model.engine)
         weakref.finalize(self, self._thread.close).atexit = False
+        self.figures = GenerationFigures()  # A server replaces it with its own.
         self._clients: set[_Client] = set()
         min_silence_s = max(MIN_SILENCE_S, SILENT_WAITS * max_wait_s)
         self._watchdog = Watchdog(min_silence_s, cpu_clock(self._thread.thread_id))
@@ -65,6 +67,7 @@ class AsyncEngine:
         with ExitStack() as stack:
             for key, request in requests.items():
                 stack.callback(self._thread.submit(request, partial(client.deliver, loop, key)))
+            count = stack.enter_context(self.figures.request())
             self._clients.add(client)
             stack.callback(self._clients.discard, client)
             if not self._is_watching:
@@ -79,6 +82,7 @@ class AsyncEngine:
                 if isinstance(output, Exception):  # `submit` has refused all invalid requests.
                     raise RuntimeError(str(output)) from output
                 client.waiting_since_s = None
+                count(key, output.num_prompt_tokens, output.num_cached_tokens)
                 num_open -= output.finish_reason is not None
                 yield key, output
 

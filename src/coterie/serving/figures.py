@@ -2,15 +2,67 @@
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 # The upper bounds of the histogram's buckets. A final bucket holds all longer latencies.
 LATENCY_LIMITS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+FIRST_TOKEN_LIMITS_S = (0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0)
 MAX_RECENT = 100_000  # latencies between two events
+
+
+@dataclass
+class GenerationFigures:
+    """Totals of generated text. A request may have several responses, each with its prompt."""
+
+    num_prompt_tokens: int = 0
+    num_cached_tokens: int = 0  # of prompts
+    num_generated_tokens: int = 0
+    num_waiting: int = 0  # requests without a token so far
+    num_running: int = 0
+    first_token_counts: list[int] = field(
+        default_factory=lambda: [0] * (len(FIRST_TOKEN_LIMITS_S) + 1)
+    )
+    first_token_sum_s: float = 0.0
+
+    @contextmanager
+    def request(self) -> Iterator[Callable[[int, int, int], None]]:
+        """Count a request while it is open, and yield the function to call for each token.
+
+        That takes the number of the response, and its prompt's tokens in all and from the cache.
+
+        >>> figures = GenerationFigures()
+        >>> with figures.request() as count:
+        ...     count(0, 40, 32), count(0, 40, 32), figures.num_running
+        (None, None, 1)
+        >>> figures.num_prompt_tokens, figures.num_generated_tokens, figures.num_running
+        (40, 2, 0)
+        """
+        start_s, begun = time.perf_counter(), set[int]()
+
+        def count(response: int, num_prompt: int, num_cached: int) -> None:
+            if not begun:
+                wait_s = time.perf_counter() - start_s
+                self.first_token_counts[bisect_left(FIRST_TOKEN_LIMITS_S, wait_s)] += 1
+                self.first_token_sum_s += wait_s
+                self.num_waiting, self.num_running = self.num_waiting - 1, self.num_running + 1
+            if response not in begun:
+                begun.add(response)
+                self.num_prompt_tokens += num_prompt
+                self.num_cached_tokens += num_cached
+            self.num_generated_tokens += 1
+
+        self.num_waiting += 1
+        try:
+            yield count
+        finally:
+            self.num_waiting -= not begun
+            self.num_running -= bool(begun)
 
 
 @dataclass
@@ -26,6 +78,7 @@ class ServingFigures:
     model_s: float = 0.0  # time spent in the model
     num_waiting_rows: int = 0
     version: str = ""  # the version of the served weights, if it is known
+    generation: GenerationFigures = field(default_factory=GenerationFigures)
 
     def add_response(self, latency_s: float) -> None:
         """Count a successful request, timed from its last byte to its response."""
@@ -81,5 +134,5 @@ class FiguresReport:
             "median_s": quantile(latencies_s, 0.5),
             "p99_s": quantile(latencies_s, 0.99),
             "batch": since["rows"] / since["batches"] if since["batches"] else None,
-            "waiting": figures.num_waiting_rows,
+            "waiting": figures.num_waiting_rows + figures.generation.num_waiting,
         }

@@ -22,7 +22,8 @@ def test_only_the_script_of_the_page_may_run(name):
     (script,) = re.findall(rb"<script>(.*?)</script>", page.body, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest())
     policy = dict(page.headers)[b"content-security-policy"]
-    assert b"script-src 'sha256-" + digest + b"';" in policy
+    library = b" 'self'" if name == "chat.html" else b""
+    assert b"script-src 'sha256-%b'%b;" % (digest, library) in policy
     assert re.findall(rb"""(?:src|href)=["'](?:https?:)?//""", page.body) == []
 
 

@@ -73,6 +73,7 @@ def serve(
         from coterie.serving.serving_log import ServingLog
 
         access = Access.choose(options.host, options.token_file)
+        access = access.allowing(options.allow_origin or ())
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
         with serving_health_checks(endpoint) if options.wait else nullcontext():
             if options.wait:

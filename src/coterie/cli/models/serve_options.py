@@ -134,6 +134,14 @@ class ServeOptions(SplitOptions):
             "exist.",
         ),
     ] = None
+    allow_origin: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="ORIGIN",
+            help="Accept requests from web pages of this origin, such as http://localhost:3000. "
+            "Repeat it for more.",
+        ),
+    ] = None
     tls_cert: TlsCert = None
     tls_key: TlsKey = None
     max_batch: Annotated[

@@ -35,6 +35,7 @@ class ServeArguments(BaseModel):
 
     source: str  # a path on the nodes
     token_file: str = ""
+    allow_origin: list[str] | None = None
     name: str = ""
     step: str = "best"
     model: str = ""
@@ -51,7 +52,7 @@ class ServeArguments(BaseModel):
                 f"The token file {self.token_file!r} is missing on this node. Put a file with the "
                 "clients' token on every node, and name it as `token_file` in args."
             )
-        return Access.choose("", Path(self.token_file))
+        return Access.choose("", Path(self.token_file)).allowing(self.allow_origin or ())
 
 
 @dataclass

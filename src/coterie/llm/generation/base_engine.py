@@ -161,6 +161,7 @@ class BaseEngine(ABC):
             num_cached,
             scores,
             stop=response.text.stop,
+            num_prompt_tokens=len(response.request.prompt),
         )
 
     def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:

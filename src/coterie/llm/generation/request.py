@@ -154,6 +154,7 @@ class Output:
     num_cached_tokens: int = 0  # the prompt tokens that were reused from the KV cache
     prompt_logprobs: tuple[Sampled, ...] = ()  # of prompt[1:], in the first output of a request
     stop: str = ""  # the stop string that has ended the response
+    num_prompt_tokens: int = 0
 
 
 @dataclass(frozen=True)

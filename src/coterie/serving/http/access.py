@@ -5,14 +5,15 @@ from __future__ import annotations
 import ipaddress
 import re
 import secrets
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hmac import compare_digest
 from pathlib import Path
 
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JobError
+from coterie.serving.http.origins import Origins
 from coterie.serving.http.response import Refusal
 from coterie.transport.control.keys import write_secret
 
@@ -34,6 +35,17 @@ class Access:
     """
 
     token: str = field(default="", repr=False)
+    origins: Origins = field(default_factory=Origins)
+
+    def allowing(self, origins: Collection[str]) -> Access:
+        """Return the same access, which pages of these origins may use too."""
+        allowed = Origins.parse(origins)
+        if allowed.allows_any and not self.token:
+            raise JobError(
+                "With --allow-origin '*', every site that you visit could use this server. Name "
+                "the origins, or require a token with --token-file."
+            )
+        return replace(self, origins=allowed)
 
     @classmethod
     def choose(cls, host: str, token_file: Path | None) -> Access:

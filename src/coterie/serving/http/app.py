@@ -97,6 +97,8 @@ class ServingApp:
         self._obstacle = obstacle
         if is_language_model(model):
             model = self._with_engine(model)
+        if engine := getattr(model, "async_engine", None):
+            engine.figures = self.figures.generation
         self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
 
@@ -119,12 +121,15 @@ class ServingApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
+        scope, send = self.access.origins.sharing(scope, send)
         await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
         if prefix := scope.get("root_path"):  # set if a proxy mounts the application below a path
             path = path.removeprefix(prefix.rstrip("/")) or "/"
+        if preflight := self.access.origins.admit(scope["method"], headers):
+            return preflight
         if path not in OPEN_PATHS:
             self.access.check(headers)
         methods = self._routes.get(path) or self._routes.get(path.rstrip("/"))

@@ -15,7 +15,12 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
-from coterie.serving.figures import LATENCY_LIMITS_S, ServingFigures
+from coterie.serving.figures import (
+    FIRST_TOKEN_LIMITS_S,
+    LATENCY_LIMITS_S,
+    GenerationFigures,
+    ServingFigures,
+)
 from coterie.serving.models.model import ServedModel
 
 
@@ -45,7 +50,7 @@ class _Metrics(Collector):
 
 
 def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
-    """Yield the request counts and the latency histogram."""
+    """Yield the counts of requests and tokens, and the histograms of their latency."""
     requests = CounterMetricFamily(
         "coterie_requests",
         "Successful and rejected requests, by HTTP status.",
@@ -59,10 +64,34 @@ def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
         "Time from the last byte of a request to its response.",
         labels=["model"],
     )
-    limits = [*map(str, LATENCY_LIMITS_S), "+Inf"]
-    counts = accumulate(figures.latency_counts)
-    latency.add_metric([model], list(zip(limits, counts, strict=True)), figures.latency_sum_s)
+    buckets = _buckets(LATENCY_LIMITS_S, figures.latency_counts)
+    latency.add_metric([model], buckets, figures.latency_sum_s)
     yield latency
+    yield from _generation_metrics(figures.generation, model)
+
+
+def _generation_metrics(figures: GenerationFigures, model: str) -> Iterator[Metric]:
+    counter, gauge = CounterMetricFamily, GaugeMetricFamily
+    for kind, name, text, value in (
+        (counter, "prompt_tokens", "Tokens of prompts.", figures.num_prompt_tokens),
+        (counter, "cached_tokens", "Tokens of prompts from a cache.", figures.num_cached_tokens),
+        (counter, "generated_tokens", "Tokens of responses.", figures.num_generated_tokens),
+        (gauge, "waiting_requests", "Requests without a first token.", figures.num_waiting),
+        (gauge, "running_requests", "Requests that are generating.", figures.num_running),
+    ):
+        metric = kind(f"coterie_{name}", text, labels=["model"])
+        metric.add_metric([model], value)
+        yield metric
+    waits = HistogramMetricFamily(
+        "coterie_first_token_seconds", "Time until a request's first token.", labels=["model"]
+    )
+    buckets = _buckets(FIRST_TOKEN_LIMITS_S, figures.first_token_counts)
+    waits.add_metric([model], buckets, figures.first_token_sum_s)
+    yield waits
+
+
+def _buckets(limits_s: Iterable[float], counts: Iterable[int]) -> list[tuple[str, int]]:
+    return list(zip([*map(str, limits_s), "+Inf"], accumulate(counts), strict=True))
 
 
 def _model_metrics(figures: ServingFigures, model: ServedModel) -> Iterator[Metric]:

@@ -35,7 +35,8 @@ Routes = dict[str, dict[str, Handler]]  # by path, then by method
 LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
 READY_PATHS = ("/v2/health/ready", "/readyz")
 # Probes send no token, and the web page has to load before it can ask for one.
-OPEN_PATHS = frozenset({"/", *LIVE_PATHS, *READY_PATHS})
+MARKDOWN_PATH = "/markdown-it.js"
+OPEN_PATHS = frozenset({"/", MARKDOWN_PATH, *LIVE_PATHS, *READY_PATHS})
 
 HTML = b"text/html; charset=utf-8"
 
@@ -105,6 +106,7 @@ def server_routes(
     return {
         **({TOKENIZER_PATH: reading(lambda: tokenizer)} if descriptions.can_chat(model) else {}),
         "/": reading(lambda: page),
+        **({MARKDOWN_PATH: reading(_markdown_library)} if descriptions.can_chat(model) else {}),
         "/openapi.json": reading(lambda: api),
         "/metrics": reading(metrics),
         MODELS_PATH: reading(lambda: models),
@@ -153,13 +155,19 @@ def _client_remedy(path: str) -> str:
     return "See /openapi.json for all paths."
 
 
+def _markdown_library() -> Response:
+    script = files("coterie.serving.http").joinpath("markdown-it/markdown-it.umd.min.js")
+    return Response(script.read_bytes(), b"text/javascript; charset=utf-8")
+
+
 def page_response(name: str = "page.html") -> Response:
     """Return a web page, with a content security policy that blocks anything external."""
     page = files("coterie.serving.http").joinpath(name).read_bytes()
     (script,) = re.findall(rb"<script>(.*?)</script>", page, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest()).decode()
+    library = " 'self'" if b"<script src=" in page else ""
     policy = (
-        f"default-src 'none'; script-src 'sha256-{digest}'; style-src 'unsafe-inline'; "
+        f"default-src 'none'; script-src 'sha256-{digest}'{library}; style-src 'unsafe-inline'; "
         "img-src blob: data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
         "frame-ancestors 'none'"
     )

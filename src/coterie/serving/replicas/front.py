@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+import orjson
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
-from coterie.serving.http.events import EMIT, PROGRESS, send_with_events
+from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_page, request_metrics
 from coterie.serving.http.response import (
     Message,
@@ -26,11 +27,11 @@ from coterie.serving.http.response import (
 from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_response
 from coterie.serving.replicas.continuation import Continuation
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.wire import Request, response_from_frames
+from coterie.serving.replicas.wire import Frames, Request, response_from_frames
 
 # The front has already handled these headers.
 DROPPED_HEADERS = frozenset(
-    {b"host", b"authorization", b"x-api-key", b"content-length", b"connection", PROGRESS}
+    {b"host", b"origin", b"authorization", b"x-api-key", b"content-length", b"connection", PROGRESS}
 )
 
 
@@ -59,11 +60,14 @@ class FrontApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
+        scope, send = self._access.origins.sharing(scope, send)
         await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
         assert self.pool is not None, "the lifespan starts before the first request"
+        if preflight := self._access.origins.admit(scope["method"], headers):
+            return preflight
         if path in LIVE_PATHS:
             return health_response("live", bool(self.pool.routing.loads) or not self.pool.hung)
         if path in READY_PATHS:
@@ -81,7 +85,7 @@ class FrontApp:
         try:
             request = Request(scope["method"], path, kept, body)
             if EMIT in scope:
-                *frames, version = await Continuation(self.pool, request, scope[EMIT]).forward()
+                *frames, version = await self._generate(request, scope[EMIT])
             else:
                 *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
         finally:
@@ -92,6 +96,19 @@ class FrontApp:
         elif scope["method"] == "POST":
             self.figures.add_response(time.perf_counter() - start_s)
         return response
+
+    async def _generate(self, request: Request, emit: Emit) -> Frames:
+        """Forward a request for generated text, and count its tokens from the replica's records."""
+        assert self.pool is not None
+
+        def emit_counted(data: bytes, record: bytes) -> None:
+            if isinstance(values := orjson.loads(record), list):  # The first has no token.
+                index, output = values
+                count(index, output["num_prompt_tokens"], output["num_cached_tokens"])
+            emit(data, record)
+
+        with self.figures.generation.request() as count:
+            return await Continuation(self.pool, request, emit_counted).forward()
 
     def _metrics(self) -> Iterator[Metric]:
         yield from request_metrics(self.figures, self._model)

@@ -90,6 +90,7 @@ class ChatParameters(GenerationParameters):
     tools: list[Json] = []
     tool_choice: Any = "auto"
     parallel_tool_calls: bool = True
+    separate_reasoning: bool = False
     response_format: Json = {"type": "text"}
     reasoning_effort: str | None = None
     chat_template_kwargs: Json | None = None
@@ -107,7 +108,7 @@ class ChatParameters(GenerationParameters):
             self.reasoning_effort,
             self.chat_template_kwargs,
             # Without these settings, programs may rely on finding the thoughts in the text.
-            separates_reasoning=schema is not None or any(settings),
+            separates_reasoning=schema is not None or any(settings) or self.separate_reasoning,
         )
 
     def _check(self) -> None:
