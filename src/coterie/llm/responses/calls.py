@@ -15,6 +15,7 @@ from coterie.llm.responses.values import Malformed, ValueParser, escaped, is_wor
 
 # This ends the opening of a format in which the name and the arguments share a JSON object.
 _OBJECT_START = re.compile(r'(?:\[\s*)?\{[^{}]*"(\w+)":\s*"$')
+_AFTER_CALL = ("", *"<[]{},;")
 
 
 class CallParser:
@@ -74,12 +75,9 @@ class CallParser:
         elif syntax == "python" and (yield from cursor.take("(")):
             self._start(name)
             yield from self._values.members("=", ")")
-            # A quote that is not escaped may have ended the arguments too early.
-            if (yield from cursor.peek()).strip() and not (yield from self._sees_end()):
-                raise Malformed
         else:
             raise Malformed
-        self._end()
+        yield from self._end()
 
     def _close(self, closing: str) -> Step[None]:
         """Consume the closing, or as much of it as the model has written."""
@@ -149,7 +147,7 @@ class CallParser:
         if not self.is_in_call:
             self._start(name)
             self._write("".join(early))
-        self._end()
+        yield from self._end()
 
     def _tagged(self, tags: ArgumentTags, missing: dict[str, set[str]]) -> Step[None]:
         cursor, seen = self._cursor, set[str]()
@@ -220,8 +218,11 @@ class CallParser:
     def _write(self, text: str) -> None:
         self._emit(CallArguments(text))
 
-    def _end(self) -> None:
+    def _end(self) -> Step[None]:
         """Write the last brace only now, so that the arguments of a broken call are not JSON."""
+        following = (yield from self._cursor.peek()).strip()
+        if following not in _AFTER_CALL and not (yield from self._sees_end()):
+            raise Malformed  # A quote that is not escaped may have ended the arguments too early.
         self._write("}")
         self._emit(CallEnd())
         self.is_in_call, self.unparsed = False, self._cursor.position

@@ -21,6 +21,7 @@ from coterie.llm.chat_template import (
 )
 from coterie.llm.generation.request import Request
 from coterie.llm.markers import Markers
+from coterie.llm.responses.calls_in_text import assumed_format, with_calls_in_text
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.find_markup import find_markup, find_sections, lists_tools
 from coterie.llm.responses.markup import NAME, CallFormat, Markup
@@ -64,7 +65,11 @@ class ChatFormat:
     @cached_property
     def calls(self) -> CallFormat | None:
         """The format of tool calls, or None if the template has none that can be parsed."""
-        return find_markup(self._template, self._end_tokens).calls
+        return find_markup(self._template, self._end_tokens).calls or self._calls_in_text
+
+    @cached_property
+    def _calls_in_text(self) -> CallFormat | None:
+        return assumed_format(self._template) if self._lists_tools else None
 
     @cached_property
     def special_tokens(self) -> dict[int, str]:
@@ -97,6 +102,8 @@ class ChatFormat:
     def conversation(self, messages: object, tools: Tools) -> tuple[list[Message], Tools]:
         """Return checked messages and tools, in a form of which the template shows everything."""
         checked = [*map(self._with_reasoning, check_messages(messages))]
+        if any("tool_calls" in each for each in checked) and (calls := self._calls_in_text):
+            checked = [with_calls_in_text(each, calls) for each in checked]
         if not tools or self._lists_tools or self.calls is None:
             return checked, tools
         # DeepSeek's templates write calls, but leave it to the system message to list the tools.

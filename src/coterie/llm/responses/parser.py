@@ -145,13 +145,12 @@ class ResponseParser:
             return False
         header = cursor.text[cursor.position : found + len(end)]
         texts = (markup.answer_opening.strip(), markup.preamble_opening.strip())
-        self._space = ""
         if "=" in header and header not in (*texts, self._thought.opening.strip()):
             recipient = re.search(re.escape(addressing) + r"([^\s<]+)", header)
             if not recipient or recipient[1] not in self._schemas:
                 raise Malformed
             return (yield from self._parse_calls(recipient[1], found + len(end)))
-        cursor.position = found + len(end)
+        cursor.position, self._space = found + len(end), ""
         if header.startswith(self._thought.opening.strip().removesuffix(end)):
             yield from self._reasoning()
         else:

@@ -19,6 +19,7 @@ from coterie.llm.template_options import check_options, switches
 
 EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 EFFORT, KWARGS = "reasoning_effort", "chat_template_kwargs"
+EFFORT_NAMES = (EFFORT, "reasoning_strength")
 SWITCHES = ("enable_thinking", "thinking")  # Clients send these to any model.
 MAX_OPTIONS_BYTES = 4096
 _UNKNOWN_EFFORT = "coterie"
@@ -32,6 +33,7 @@ class ReasoningControls:
     efforts: tuple[str, ...] = ()
     switch: str = ""
     on: bool = True  # the value of the switch with which the model reasons
+    effort_name: str = EFFORT
 
     def options(self, effort: str | None, thinks: bool | None = None) -> dict[str, OptionValue]:
         """Return the options that come closest to an effort. `thinks` overrides it.
@@ -55,7 +57,9 @@ class ReasoningControls:
         wanted = EFFORTS.index(effort)
         levels = [each for each in reversed(self.efforts) if each != "none" or not wanted]
         if levels:
-            options[EFFORT] = min(levels, key=lambda each: abs(EFFORTS.index(each) - wanted))
+            options[self.effort_name] = min(
+                levels, key=lambda each: abs(EFFORTS.index(each) - wanted)
+            )
         return options
 
 
@@ -73,19 +77,25 @@ def find_controls(template: ChatTemplate, markup: Markup) -> ReasoningControls:
             on = value == (changed == "open" or state == "closed")
             break
     thinking = {switch: on} if switch else {}
-    prompts = {each: prompt({**thinking, EFFORT: each}) for each in (*EFFORTS, _UNKNOWN_EFFORT)}
-    unknown = prompts.pop(_UNKNOWN_EFFORT)
-    if len({*prompts.values()} - {""}) < 2:
-        return ReasoningControls((), switch, on)
+    for name in EFFORT_NAMES:
+        prompts = {effort: prompt({**thinking, name: effort}) for effort in EFFORTS}
+        if len({*prompts.values()} - {""}) > 1:
+            unknown = prompt({**thinking, name: _UNKNOWN_EFFORT})
+            return ReasoningControls(_known_efforts(prompts, unknown), switch, on, name)
+    return ReasoningControls((), switch, on)
+
+
+def _known_efforts(prompts: Mapping[str, str], unknown: str) -> tuple[str, ...]:
+    """Compare the prompt for each effort with the prompt for an unknown one."""
     if re.search(rf"\b{_UNKNOWN_EFFORT}\b", unknown.lower()):  # The template prints any text.
-        return ReasoningControls(("low", "medium", "high"), switch, on)
+        return ("low", "medium", "high")
     # A template may treat an unknown effort as its default, which its prompt then names.
     efforts = [
         effort
         for effort, text in prompts.items()
         if text and (text != unknown or re.search(rf"\b{effort}\b", text.lower()))
     ]
-    return ReasoningControls(tuple(efforts), switch, on)
+    return tuple(efforts)
 
 
 def split_settings(

@@ -59,7 +59,7 @@ def predict_chats(
             has_space = model.starts_with_space and (
                 len(chat.messages) > 1 or model.applies_template
             )
-            thought = {REASONING: reasoning} if model.always_separates_reasoning else {}
+            thought = {REASONING: reasoning} if model.separates_reasoning else {}
             answer = text.removeprefix(" ") if has_space else text
             predictions.append({**row, OUTPUT: answer, **thought})
     return predictions
@@ -98,7 +98,7 @@ def _has_prompts(records: Records, options: ChatOptions) -> bool:
 def _id_of(record: object, column: str, model: LanguageModel) -> Prediction:
     if not column:
         return {}
-    if column in (OUTPUT, "file") or (column == REASONING and model.always_separates_reasoning):
+    if column in (OUTPUT, "file") or (column == REASONING and model.separates_reasoning):
         raise JobError(f"The predictions have their own column {column}. Rename the ID column.")
     for name, value in record.items() if isinstance(record, dict) else ():
         if field_name(name) == field_name(column):

@@ -1,0 +1,231 @@
+"""A model's markup and reasoning settings are found by rendering, and every command uses them."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.llm.chat_template import ChatTemplate, encode
+from coterie.llm.generation.request import InvalidRequest, Request
+from coterie.llm.generation.text import TextStream, as_outputs
+from coterie.llm.responses.chat_format import ChatFormat
+from coterie.llm.responses.parser import ResponseParser
+from coterie.llm.responses.reader import ResponseReader
+from coterie.llm.template_options import bind_options
+from coterie.serving.loading.open import open_model
+from coterie.serving.models.conversation import Conversation
+
+transformers = pytest.importorskip("transformers")
+tokenizers = pytest.importorskip("tokenizers")
+
+ASK = {"role": "user", "content": "Go."}
+TYPES = {"line": {"type": "integer"}, "text": {"type": "string"}}
+TOOLS = [{"type": "function", "function": {"name": "put", "parameters": {"properties": TYPES}}}]
+ARGUMENTS = {"line": 3, "text": "    12\n"}
+CALL = {"id": "a1b2c3d4e", "function": {"name": "put", "arguments": ARGUMENTS}}
+LISTING = "{% if tools %}{{ tools | tojson }}{% endif %}"
+THOUGHT = "{% if m.thinking %}<think>\n{{ m.thinking }}\n</think>\n\n{% endif %}{{ m.content }}"
+SWITCH = "{% if enable_thinking is false %}<think></think>{% endif %}"
+EACH = "{% for k, v in f.arguments.items() %}"
+COMMA = "{{ ', ' if not loop.last }}{% endfor %}"
+FORMATS = {
+    "tags": "<call>\n{{ f | tojson }}\n</call>",
+    "list": "[CALLS][{{ {'name': f.name, 'arguments': f.arguments, 'id': call.id} | tojson }}]",
+    "name first": "[CALLS]{{ f.name }}[ID]{{ call.id }}[ARGS]{{ f.arguments | tojson }}",
+    "unmarked": "{{ {'name': f.name, 'parameters': f.arguments} | tojson }}",
+    "fenced": "<call>function<sep>{{ f.name }}\n```json\n{{ f.arguments | tojson }}\n```</call>",
+    "xml": "<call>\n<f={{ f.name }}>\n" + EACH + "<p={{ k }}>\n{{ v }}\n</p>\n{% endfor %}</f></call>",
+    "pairs": "<call>{{ f.name }}" + EACH + "<k>{{ k }}</k><v>{{ v }}</v>{% endfor %}</call>",
+    "python": "<call>[{{ f.name }}(" + EACH + "{{ k }}={{ v | tojson }}" + COMMA + ")]</call>",
+    "bare": "<call>{{ f.name ~ '{' }}"
+    + EACH
+    + "{{ k }}:{{ '<q>' ~ v ~ '<q>' if v is string else v }}"
+    + COMMA
+    + "}</call>",
+}
+CHANNELS = (
+    LISTING + "{% for m in messages %}<start>{{ m.role }}"
+    "{% if m.thinking and m.content and m.tool_calls %}{{ raise_exception('Both') }}{% endif %}"
+    "{% if m.thinking %}<channel>analysis<say>{{ m.thinking }}<next><start>assistant{% endif %}"
+    "{% if m.tool_calls %}{% set f = m.tool_calls[0].function %} to=functions.{{ f.name }}"
+    "<channel>commentary<say>{{ f.arguments | tojson }}"
+    "{% else %}<channel>final<say>{{ m.content }}{% endif %}<end>{% endfor %}"
+    "{% if add_generation_prompt %}<start>assistant{% endif %}"
+)
+SPECIAL = ["<end>", "<start>", "<channel>", "<say>", "<next>", "[CALLS]", "[ARGS]", "<q>", "<call>"]
+
+
+def template(call="", head=LISTING, opening=SWITCH):
+    return (
+        head + "{% for m in messages %}<start>{{ m.role }}:" + THOUGHT
+        + "{% for call in m.tool_calls or [] %}{% set f = call.function %}" + call
+        + "{% endfor %}<end>{% endfor %}"
+        + "{% if add_generation_prompt %}<start>assistant:" + opening + "{% endif %}"
+    )  # fmt: skip
+
+
+def make_tokenizer(source, added=(), special=SPECIAL):
+    level = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    vocabulary = {piece: n for n, piece in enumerate(sorted(level.alphabet()))}
+    core = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, []))
+    core.pre_tokenizer, core.decoder = level, tokenizers.decoders.ByteLevel()
+    core.add_special_tokens(special)
+    core.add_tokens(list(added))
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=core, eos_token="<end>", chat_template=source
+    )
+
+
+def chat_format(source, added=()):
+    tokenizer = make_tokenizer(source, added)
+    return ChatFormat(tokenizer, [tokenizer.eos_token_id]), tokenizer
+
+
+def read_back(source, message, added=(), stop=()):
+    """Parse the tokens with which the template continues a prompt."""
+    found, tokenizer = chat_format(source, added)
+    messages, tools = found.conversation([ASK, {"role": "assistant", **message}], TOOLS)
+    prompt = ChatTemplate(tokenizer).prompt(messages[:-1], tools)
+    assert '"put"' in prompt
+    response = ChatTemplate(tokenizer).text(messages, tools, False).removeprefix(prompt)
+    request = Request(tuple(encode(tokenizer, prompt)), stop=stop)
+    reader = ResponseReader(ResponseParser(found.markup(request), TOOLS), found.special_tokens)
+    return reader.read(as_outputs(tokenizer, request, encode(tokenizer, response)[:-1]))
+
+
+@pytest.mark.parametrize("source", [*map(template, FORMATS.values()), CHANNELS], ids=[*FORMATS, ""])
+def test_what_a_template_writes_is_read_back(source):
+    message = {"reasoning_content": "Yes.", "tool_calls": [CALL]}
+    expected = ("Yes.", "", [("put", json.dumps(ARGUMENTS))])
+    assert read_back(source, message) == expected
+    assert read_back(source, message, stop=("putty", "\n!", "Yes.!")) == expected
+    assert read_back(source, {"reasoning": "No.", "content": "Why?"}) == ("No.", "Why?", [])
+
+
+def test_a_template_may_leave_out_the_tools_or_the_calls():
+    message, calls = {"tool_calls": [CALL] * 2}, [("put", json.dumps(ARGUMENTS))] * 2
+    assert read_back(template(FORMATS["fenced"], head=""), message).calls == calls
+    for marker in "<|tool_call_start|>", "<tool_call>":
+        assert read_back(template(), message, [marker]).calls == calls
+    for source in template(), template("{{ f.name }}: {{ f.arguments.values() | join }}"):
+        assert chat_format(source)[0].calls is None
+    assert chat_format(template(head=""), ["<tool_call>"])[0].calls is None
+
+
+def test_a_template_with_one_text_before_calls_gets_both_as_reasoning():
+    message = {"reasoning": "Yes.", "content": "Wait.", "tool_calls": [CALL]}
+    assert read_back(CHANNELS, message).reasoning == "Yes.\n\nWait."
+
+
+@pytest.mark.parametrize(
+    ("opening", "none", "minimal", "xhigh"),
+    [
+        ("", {}, {}, {}),
+        (SWITCH, {"enable_thinking": False}, *[{"enable_thinking": True}] * 2),
+        ("{{ '</think>' if hurry else '<think>' }}", {"hurry": True}, *[{"hurry": False}] * 2),
+        ("Effort: {{ reasoning_effort }}", "low", "low", "high"),
+        ("{{ {'none': 0, 'high': 1}[reasoning_effort or 'none'] + 1 }}", "none", "high", "high"),
+        ("{{ 'Low' if reasoning_effort == 'low' else 'Max' }}", "low", "low", "max"),
+    ],
+)
+def test_an_effort_becomes_the_closest_setting_of_the_template(opening, none, minimal, xhigh):
+    found, _ = chat_format(template(opening=opening))
+    expected = [{"reasoning_effort": e} if isinstance(e, str) else e for e in (none, minimal, xhigh)]
+    assert [found.options(each, None) for each in ("none", "minimal", "xhigh")] == expected
+    assert found.options("high", {"enable_thinking": False}) == expected[0]
+    assert found.options(None, {}) == {}
+
+
+@pytest.mark.parametrize(
+    "kwargs",
+    [
+        *({name: "x"} for name in ("chat_template", "messages", "conversation", "tools", "m")),
+        *({name: False} for name in ("tokenize", "add_generation_prompt", "enable_thinkin")),
+        *({"style": value} for value in ({"a": 1}, "x" * 5000)),
+        {"eos_token": "x"},
+        {"a b": True},
+    ],
+)
+def test_a_request_sets_only_the_variables_of_the_template(kwargs):
+    found, _ = chat_format(template(head="{{ style }}{{ eos_token }}"))
+    assert found.options(None, {"style": "brief"}) == {"style": "brief"}
+    with pytest.raises(InvalidRequest) as error:
+        found.options(None, kwargs)
+    assert error.value.parameter == "chat_template_kwargs"
+
+
+def test_a_special_token_can_be_a_stop_string():
+    tokenizer = make_tokenizer("")
+    stream = TextStream(tokenizer, Request((0,), stop=("<next>", "start")))
+    assert "".join(map(stream.add, encode(tokenizer, "a s<start>b<next>c"))) == "a sb"
+    assert stream.stop == "<next>"
+
+
+def save_reciter(folder, special=SPECIAL):
+    """Save a model that thinks, and then answers."""
+    chain = [":", "<think>", "Lyon? No.", "</think>", "Paris"]
+    tokenizer = make_tokenizer(template(), [each for each in chain[1:] if each not in special], special)
+    size, ids = len(tokenizer), tokenizer.convert_tokens_to_ids([*chain, "<end>"])
+    sizes = {"intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = transformers.LlamaConfig(
+        vocab_size=size, hidden_size=size, head_dim=8, eos_token_id=ids[-1], **sizes
+    )
+    model = transformers.LlamaForCausalLM(config).requires_grad_(False)
+    for weight in (*model.model.layers.parameters(), model.lm_head.weight):
+        weight.zero_()
+    model.model.embed_tokens.weight.copy_(torch.eye(size))
+    model.lm_head.weight[ids[1:], ids[:-1]] = 1
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return str(folder)
+
+
+@pytest.fixture(scope="module")
+def reciter(tmp_path_factory):
+    return save_reciter(tmp_path_factory.mktemp("reciter"))
+
+
+def run(*arguments):
+    result = CliRunner().invoke(app, [*arguments])
+    assert result.exit_code == 0, result.output
+    return result
+
+
+def test_commands_keep_visible_thoughts_unless_told_otherwise(reciter, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    whole, use = "<think>Lyon? No.</think>Paris", "--use=separate_reasoning=true"
+    assert coterie.generate(reciter, "Go.") == run("chat", reciter, "Go.").stdout.strip() == whole
+    shown = run("chat", reciter, "Go.", use)
+    assert shown.stdout == "Paris\n"
+    assert "Lyon? No." in shown.stderr
+    fields = json.loads(run("chat", reciter, "Go.", use, "--json").stdout)
+    assert (fields["response"], fields["reasoning"]) == ("Paris", "Lyon? No.")
+    Path("in.jsonl").write_text(json.dumps({"messages": [ASK]}))
+    run("predict", reciter, "in.jsonl", "--out=out.csv", use)
+    assert Path("out.csv").read_text().splitlines() == ["output,reasoning", "Paris,Lyon? No."]
+
+
+def test_thoughts_without_visible_tags_are_never_a_part_of_the_answer(tmp_path):
+    folder = save_reciter(tmp_path, [*SPECIAL, "<think>", "</think>"])
+    assert coterie.generate(folder, "Go.") == "Paris"
+    model = open_model(folder)
+    model.module.generation_config.num_beams = 2
+    assert model.respond([model.chat_request([ASK])]) == [("Lyon? No.", "Paris", [])]
+
+
+def test_options_override_the_bound_ones_and_the_history_keeps_reasoning(reciter):
+    model = open_model(reciter)
+    bind_options(model.tokenizer, {"enable_thinking": False})
+    for effort, state in (None, "closed"), ("low", "possible"), (None, "closed"):
+        options = model.template_options(effort, None)
+        request = model.chat_request([ASK], options=options)
+        assert model.markup(request, options).thought_state == state
+    conversation = Conversation.start(model, "")
+    conversation.ask("Go.", model.sampling(), 9)
+    conversation.add_response("Paris", "Lyon? No.")
+    request, _ = conversation.ask("Sure?", model.sampling(), 9)
+    assert "<think>\nLyon? No.\n</think>\n\nParis" in model.tokenizer.decode(request.prompt)
