@@ -38,7 +38,9 @@ FORMATS = {
     "name first": "[CALLS]{{ f.name }}[ID]{{ call.id }}[ARGS]{{ f.arguments | tojson }}",
     "unmarked": "{{ {'name': f.name, 'parameters': f.arguments} | tojson }}",
     "fenced": "<call>function<sep>{{ f.name }}\n```json\n{{ f.arguments | tojson }}\n```</call>",
-    "xml": "<call>\n<f={{ f.name }}>\n" + EACH + "<p={{ k }}>\n{{ v }}\n</p>\n{% endfor %}</f></call>",
+    "xml": "<call>\n<f={{ f.name }}>\n"
+    + EACH
+    + "<p={{ k }}>\n{{ v }}\n</p>\n{% endfor %}</f></call>",
     "pairs": "<call>{{ f.name }}" + EACH + "<k>{{ k }}</k><v>{{ v }}</v>{% endfor %}</call>",
     "python": "<call>[{{ f.name }}(" + EACH + "{{ k }}={{ v | tojson }}" + COMMA + ")]</call>",
     "bare": "<call>{{ f.name ~ '{' }}"
@@ -134,7 +136,9 @@ def test_a_template_with_one_text_before_calls_gets_both_as_reasoning():
 )
 def test_an_effort_becomes_the_closest_setting_of_the_template(opening, none, minimal, xhigh):
     found, _ = chat_format(template(opening=opening))
-    expected = [{"reasoning_effort": e} if isinstance(e, str) else e for e in (none, minimal, xhigh)]
+    expected = [
+        {"reasoning_effort": e} if isinstance(e, str) else e for e in (none, minimal, xhigh)
+    ]
     assert [found.options(each, None) for each in ("none", "minimal", "xhigh")] == expected
     assert found.options("high", {"enable_thinking": False}) == expected[0]
     assert found.options(None, {}) == {}
@@ -168,7 +172,9 @@ def test_a_special_token_can_be_a_stop_string():
 def save_reciter(folder, special=SPECIAL):
     """Save a model that thinks, and then answers."""
     chain = [":", "<think>", "Lyon? No.", "</think>", "Paris"]
-    tokenizer = make_tokenizer(template(), [each for each in chain[1:] if each not in special], special)
+    tokenizer = make_tokenizer(
+        template(), [each for each in chain[1:] if each not in special], special
+    )
     size, ids = len(tokenizer), tokenizer.convert_tokens_to_ids([*chain, "<end>"])
     sizes = {"intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     config = transformers.LlamaConfig(
