@@ -88,13 +88,15 @@ class AsyncEngine:
 
     async def generate_texts(self, requests: Sequence[Request]) -> list[str]:
         """Return the text of the response to each request."""
-        texts, numbered = [""] * len(requests), [*enumerate(requests)]
+        responses, numbered = [list[Output]() for _ in requests], [*enumerate(requests)]
         for start in range(0, len(requests), MAX_AT_ONCE):
             part = dict(numbered[start : start + MAX_AT_ONCE])
             async with aclosing(self.generate(part)) as outputs:
                 async for index, output in outputs:
-                    texts[index] += output.text
-        return texts
+                    responses[index].append(output)
+        return await asyncio.to_thread(
+            lambda: [self.model.parse(*each).text for each in zip(requests, responses, strict=True)]
+        )
 
     def _check_load(self) -> None:
         if self._watchdog.is_hung:
