@@ -9,7 +9,9 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.llm.chat_template import ChatTemplate, encode
+from coterie.llm.chat_prompt import render_prompt
+from coterie.llm.chat_template import ChatTemplate
+from coterie.llm.escaped_text import encode
 from coterie.llm.generation.request import InvalidRequest, Request
 from coterie.llm.generation.text import TextStream, as_outputs
 from coterie.llm.responses.chat_format import ChatFormat
@@ -116,6 +118,13 @@ def test_a_template_may_leave_out_the_tools_or_the_calls():
     for source in template(), template("{{ f.name }}: {{ f.arguments.values() | join }}"):
         assert chat_format(source)[0].calls is None
     assert chat_format(template(head=""), ["<tool_call>"])[0].calls is None
+
+
+def test_the_markers_of_calls_in_the_text_stay_tokens():
+    tokenizer = make_tokenizer(template(), special=[*SPECIAL, "<|tool_call_start|>"])
+    history = [ASK, {"role": "assistant", "tool_calls": [CALL]}, {"role": "tool", "content": "Ok"}]
+    prompt = render_prompt(tokenizer, *ChatFormat(tokenizer, ()).conversation(history, TOOLS))
+    assert tokenizer.convert_tokens_to_ids("<|tool_call_start|>") in prompt
 
 
 def test_a_template_with_one_text_before_calls_gets_both_as_reasoning():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,12 @@ from coterie.llm.image_parts import IMAGES, images_of, read_image
 from coterie.llm.markers import Markers
 
 
-def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = None) -> list[int]:
+def render_prompt(
+    tokenizer: Any,
+    messages: Sequence[Message],
+    tools: Tools = None,
+    options: Mapping[str, Any] | None = None,
+) -> list[int]:
     """Return the token ids of a conversation, followed by the start of the assistant's turn.
 
     Raises:
@@ -25,7 +30,7 @@ def render_prompt(tokenizer: Any, messages: Sequence[Message], tools: Tools = No
     if images_of(checked := check_messages(messages)):
         raise JobError(NO_VISION)
     escaped = Markers.of(tokenizer).escaped(checked, tools)
-    return encode(tokenizer, ChatTemplate(tokenizer).prompt(*escaped))
+    return encode(tokenizer, _template(tokenizer, options).prompt(*escaped))
 
 
 def chat_request(
@@ -34,6 +39,7 @@ def chat_request(
     messages: Sequence[Message],
     tools: Tools,
     folder: Path | None,
+    options: Mapping[str, Any] | None = None,
 ) -> Request:
     """Return the request for the assistant's next message.
 
@@ -46,9 +52,13 @@ def chat_request(
             "the type `image_url`."
         )
     if vision is None or not (images := images_of(messages)):
-        return Request(tuple(render_prompt(tokenizer, messages, tools)))
+        return Request(tuple(render_prompt(tokenizer, messages, tools, options)))
     files = [read_image(image["url"], folder) for image in images]
     escaped = Markers.of(tokenizer).escaped(messages, tools)
-    prompt = image_template(ChatTemplate(tokenizer), vision).prompt(*escaped)
+    prompt = image_template(_template(tokenizer, options), vision).prompt(*escaped)
     inputs = process_images(vision, prompt, files)
     return Request(inputs.tokens, images=inputs)
+
+
+def _template(tokenizer: Any, options: Mapping[str, Any] | None) -> ChatTemplate:
+    return ChatTemplate(tokenizer, Markers.of(tokenizer).escaped_values(options or {}))

@@ -19,6 +19,7 @@ from coterie.llm.chat_template import (
 )
 from coterie.llm.escaped_text import BREAK
 from coterie.llm.image_parts import IMAGES, images_of, joined_parts, with_urls
+from coterie.llm.responses.calls_in_text import assumed_format
 from coterie.llm.tool_calls import PROBE_CALL, PROBE_TOOL
 
 # Clients send thoughts and calls back in a response's text, and system prompts explain their tags.
@@ -102,6 +103,8 @@ def _find(tokenizer: Any, source: str) -> tuple[set[str], set[str]]:
     written = " ".join([source, asked, *responses])
     markers = special | {each.content for each in added if each.content in written}
     tags = (markers - special) | {m for m in special if any(m in text for text in responses)}
+    if calls := assumed_format(ChatTemplate(tokenizer)):
+        tags |= {m for m in special if m in calls.opening + calls.closing}
     plain = probe([QUESTION, PLAIN_RESPONSE]).partition(QUESTION["content"])[2]
     of_turns = {m for m in markers if m in asked} | _turn_markers(markers, plain, asked)
     endings = {m for m in special if any(text.rstrip().endswith(m) for text in responses)}

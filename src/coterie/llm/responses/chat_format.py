@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
@@ -31,7 +30,6 @@ from coterie.llm.responses.request_options import (
     find_controls,
     split_settings,
 )
-from coterie.llm.template_options import bind_options
 from coterie.llm.tool_calls import PROBE_CALL, PROBE_TOOL
 
 Options = Mapping[str, Any] | None
@@ -53,14 +51,6 @@ class ChatFormat:
         self._check = lru_cache(MAX_CACHED_OPTIONS)(
             lambda text: check_request_options(tokenizer, json.loads(text))
         )
-
-    def tokenizer_with(self, options: Options) -> Any:
-        """Return a tokenizer whose template has a request's options."""
-        if not options:
-            return self._tokenizer
-        markers = Markers.of(self._tokenizer)
-        bind_options(tokenizer := copy.copy(self._tokenizer), markers.escaped_values(options))
-        return tokenizer
 
     @cached_property
     def calls(self) -> CallFormat | None:
@@ -107,7 +97,8 @@ class ChatFormat:
         if not tools or self._lists_tools or self.calls is None:
             return checked, tools
         # DeepSeek's templates write calls, but leave it to the system message to list the tools.
-        first, text = checked[0], _describe_tools(tools, self.calls)
+        escaped = Markers.of(self._tokenizer).escaped_values(tools)
+        first, text = checked[0], _describe_tools(escaped, self.calls)
         if first["role"] == "system":
             return [{**first, "content": f"{first['content']}\n\n{text}"}, *checked[1:]], None
         return [{"role": "system", "content": text}, *checked], None

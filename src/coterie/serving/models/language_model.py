@@ -141,9 +141,7 @@ class LanguageModel(TextGenerator):
     ) -> Request:
         """Return a request for the assistant's next message. Images may be files in `folder`."""
         messages, tools = self.chat_format.conversation(messages, tools)
-        request = chat_request(
-            self.chat_format.tokenizer_with(options), self.vision, messages, tools, folder
-        )
+        request = chat_request(self.tokenizer, self.vision, messages, tools, folder, options)
         return replace(request, stop=() if self.tokenizer.chat_template else NEXT_TURNS)
 
     @cached_property
