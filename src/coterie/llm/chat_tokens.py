@@ -153,8 +153,8 @@ class TokenizedFile:
         first = batch[0][0]
         if self._is_long(first):
             with naming_place(first.place):
-                ids = tokenize_long_text(self._tokenizer, first.text, self._advance)
-            self._add_text(first, ids)
+                tokens = tokenize_long_text(self._tokenizer, first.text, self._advance)
+            self._add_text(first, tokens)
             return
         texts = [text for _, text, _ in batch]
         encoded = self._tokenizer(texts, add_special_tokens=not first.messages, **_OPTIONS)

@@ -50,7 +50,7 @@ def url_of(value: object) -> str | None:
     if isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ())):
         return data_url(_as_png(value))
     if value is None or isinstance(value, str | Path):
-        return value and str(value)
+        return str(value) if value else None
     raise JobError(f"An image is given as {value!r:.40}. Give its path or a data URL.")
 
 

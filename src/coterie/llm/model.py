@@ -13,8 +13,7 @@ from coterie.data.pretrained.base_model import check_unchanged, locate
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
-from coterie.llm.description import blocks_of as blocks_of
-from coterie.llm.description import check_text_model, freeze_encoders, model_class
+from coterie.llm.description import blocks_of, check_text_model, freeze_encoders, model_class
 from coterie.llm.lora_targets import with_adapter as with_adapter
 from coterie.llm.quantized import quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized

@@ -85,7 +85,7 @@ def intercepting(modules: Sequence[nn.Module], handler: Forward) -> Iterator[Non
                 vars(module)["forward"] = forward
 
 
-class _Lane(greenlet):
+class _Lane(greenlet):  # type: ignore[misc]
     waits_for: tuple[nn.Module, Forward, Call, _Modes]
 
 

@@ -47,10 +47,11 @@ class ShardBlocks:
     """Calls the blocks of a shard. `fused` has either all of them or none."""
 
     def __init__(self, shard: CausalShard) -> None:
-        self.model: Any = base_model(shard.model)
+        model: Any = base_model(shard.model)
+        self.model = model
         self.modules: Sequence[nn.Module] = shard.blocks
         self.device, self.dtype = shard.device, shard.dtype
-        self.context_tokens = model_context_tokens(self.model.config.get_text_config())
+        self.context_tokens = model_context_tokens(model.config.get_text_config())
         self.fused: list[FusedBlock] = []
         self._shard, self._text_model = shard, text_model(self.model)
 
