@@ -43,7 +43,8 @@ class _NotStandard(Exception):
 def standard_attention(part: ModelPart) -> dict[int, Attention] | None:
     """Describe the attention of each layer, or return None if the packed path might be wrong."""
     config = part.model.config.get_text_config()
-    previous = config._attn_implementation
+    # transformers has no public getter. Without this attribute, the lockstep path is used.
+    previous = getattr(config, "_attn_implementation", "eager")
     if previous == "eager":  # This is the model's own function, which can do anything.
         return None
     try:
