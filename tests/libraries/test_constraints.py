@@ -1,8 +1,10 @@
 """Whatever a grammar allows is read back as valid JSON or valid calls, on every engine."""
 
+import asyncio
 import json
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,7 +19,11 @@ from coterie.llm.generation.request import Constraint, InvalidRequest, Request, 
 from coterie.llm.generation.sampling import sample_output
 from coterie.llm.responses.cursor import TAG
 from coterie.llm.responses.markup import NAME, ArgumentTags, CallFormat, Markup, Thought
+from coterie.serving.http.access import Access
+from coterie.serving.http.app import ServingApp
+from coterie.serving.http.body import BodyReader
 from coterie.serving.loading.open import open_model
+from coterie.serving.replicas.front import FrontApp
 from tests.libraries.random_responses import (
     Everything,
     Formats,
@@ -30,9 +36,12 @@ from tests.libraries.random_responses import (
 from tests.libraries.test_generation import tiny
 from tests.libraries.test_split_generation import Cluster, _small, generate, in_turn  # noqa: F401
 from tests.libraries.vision_models import VISION_MODELS, picture, save_vision_model
+from tests.support.asgi import ask
+from tests.support.failing_replicas import failing_replicas
 
 pytest.importorskip("llguidance")
 
+TOOL_TEMPLATE = Path(__file__).parents[2] / "examples" / "24_agent" / "chat_template.jinja"
 THOUGHT = Thought("<think>\n", "\n</think>\n\n")
 OBJECT = ('<call>\n{"name": "', '", "arguments": ', "}\n</call>", '}\n</call>\n<call>\n{"name": "')
 PARAMETER = ArgumentTags("<parameter=", ">\n", ">\n", "\n</parameter>\n")
@@ -270,7 +279,8 @@ def test_impossible_combinations_are_refused(tokenizer):
 
 
 def padded_model(tokenizer):
-    return tiny(vocab_size=len(tokenizer) + 50, eos_token_id=tokenizer.eos_token_id)
+    sizes = {"vocab_size": len(tokenizer) + 50, "max_position_embeddings": 1024}
+    return tiny(**sizes, eos_token_id=tokenizer.eos_token_id)
 
 
 def requests_for(tokenizer):
@@ -335,3 +345,22 @@ def test_a_response_to_an_image_follows_its_schema(tmp_path):
     request = model.chat_request([{"role": "user", "content": content}], folder=tmp_path)
     request = model.constrained(request, OutputRules(PERSON), model.markup(request))
     assert is_valid(model.engine.generate([replace(request, sampling=Sampling(seed=0))])[0], PERSON)
+
+
+def test_replicas_continue_several_constrained_choices(tokenizer, tmp_path):
+    padded_model(tokenizer).save_pretrained(tmp_path)
+    tokenizer.save_pretrained(tmp_path)
+    (tmp_path / "chat_template.jinja").write_text(TOOL_TEMPLATE.read_text())
+    app = ServingApp(open_model(tmp_path))
+    body = {"messages": [{"role": "user", "content": "Who?"}], "n": 2, "seed": 0}
+    body |= {"tools": [tool("f", PERSON)], "tool_choice": "required", "parallel_tool_calls": False}
+
+    async def run():
+        front = FrontApp("tiny", None, BodyReader(1 << 20, 1 << 20), Access())
+        async with failing_replicas({"one": app, "other": app}, num_parts=25) as front.pool:
+            response = await ask(front, "POST", "/v1/chat/completions", body)
+        assert front.pool.num_retries > 2
+        return json.loads(response.body)["choices"]
+
+    calls = [call for each in asyncio.run(run()) for call in each["message"]["tool_calls"]]
+    assert [is_valid(call["function"]["arguments"], PERSON) for call in calls] == [True] * 2
