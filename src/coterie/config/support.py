@@ -850,6 +850,36 @@ _SERVERS = (
         ),
     )
     + _group(
+        "serve-several",
+        "Servers of several adapters",
+        lambda job: False,
+        Restriction(
+            "bases",
+            "different base models",
+            "They load one base model for all adapters.",
+            "Start a server for each base model.",
+        ),
+        Restriction(
+            "kinds",
+            "anything but plain LoRA on the linear layers of a language model",
+            "The weights of the base model must be the same for all adapters.",
+            "Start a separate server for that model.",
+        ),
+        Restriction(
+            "machines",
+            "`--stages`, `--agents`, `--memory`, `--bits`, `--listen`, `--invite` or "
+            "`--engine ray`",
+            "Stages and other machines receive the weights of a single run.",
+            "Remove the option, or start a server for each adapter.",
+        ),
+        Restriction(
+            "options",
+            "`--name` or `--model`",
+            "Each adapter has the name of its run or folder, and names its own base model.",
+            "Remove the option.",
+        ),
+    )
+    + _group(
         "serve-split",
         "Servers of a split model",
         lambda job: False,

@@ -86,17 +86,17 @@ class AsyncEngine:
                 num_open -= output.finish_reason is not None
                 yield key, output
 
-    async def generate_texts(self, requests: Sequence[Request]) -> list[str]:
-        """Return the text of the response to each request."""
-        responses, numbered = [list[Output]() for _ in requests], [*enumerate(requests)]
+    async def generate_texts(self, model: LanguageModel, requests: Sequence[Request]) -> list[str]:
+        """Return the text of the response to each request for one of the engine's models."""
+        responses: list[list[Output]] = [[] for _ in requests]
+        numbered = [*enumerate(requests)]
         for start in range(0, len(requests), MAX_AT_ONCE):
             part = dict(numbered[start : start + MAX_AT_ONCE])
             async with aclosing(self.generate(part)) as outputs:
                 async for index, output in outputs:
                     responses[index].append(output)
-        return await asyncio.to_thread(
-            lambda: [self.model.parse(*each).text for each in zip(requests, responses, strict=True)]
-        )
+        pairs = zip(requests, responses, strict=True)
+        return await asyncio.to_thread(lambda: [model.parse(*each).text for each in pairs])
 
     def _check_load(self) -> None:
         if self._watchdog.is_hung:

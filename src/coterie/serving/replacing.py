@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from operator import attrgetter
 from threading import Event, Thread
 from typing import Generic, Protocol, TypeVar
 
@@ -34,6 +35,7 @@ class NewerModels(Generic[Model]):
 
     newest_version: Callable[[], str]  # must be cheap, and returns "" if there is none
     open_newest: Callable[[], Model]
+    version_of: Callable[[Model], str] = attrgetter("version")
 
     @contextmanager
     def replacing(self, model: Model, use: Callable[[Model], object]) -> Iterator[None]:
@@ -41,7 +43,10 @@ class NewerModels(Generic[Model]):
         is_ended = Event()
         # A daemon, because nobody waits for a model that is being opened when the server ends.
         Thread(
-            target=self.replace, args=(model.version, use, is_ended.wait), name="newer", daemon=True
+            target=self.replace,
+            args=(self.version_of(model), use, is_ended.wait),
+            name="newer",
+            daemon=True,
         ).start()
         del model  # It must not stay in memory after it has been replaced.
         try:

@@ -26,6 +26,16 @@ Source = Annotated[
     ),
 ]
 
+Sources = Annotated[
+    list[str],
+    typer.Argument(
+        metavar="RUN...",
+        help="The name or folder of a run, or a file or folder with weights. Several must be LoRA "
+        "adapters of one base model, or that model itself.",
+        autocompletion=complete_run,
+    ),
+]
+
 
 @dataclass(frozen=True)
 class ModelOptions:

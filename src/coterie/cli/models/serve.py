@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
@@ -16,7 +16,7 @@ import typer
 
 from coterie.cli.deployment.containers import wait_until
 from coterie.cli.inspection.dashboard import open_dashboard
-from coterie.cli.models.model_options import ModelOptions, Source
+from coterie.cli.models.model_options import ModelOptions, Source, Sources
 from coterie.cli.models.serve_options import OWN_AGENTS, OWN_REPLICAS, ServeOptions, ServeSession
 from coterie.cli.models.serve_split import needs_agents, serve_on_agents
 from coterie.cli.option_groups import expand_options
@@ -44,7 +44,7 @@ REPLICA_OPTIONS = ("name", "step", "model", "device", "max_batch", "max_body_mb"
 
 @expand_options(ServeOptions)
 def serve(
-    source: Source,
+    source: Sources,
     options: ServeOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
@@ -52,10 +52,12 @@ def serve(
     """Serve a trained model over HTTP.
 
     The server switches to newer weights as the run saves them. Stop it with Ctrl-C or SIGTERM. A
-    language model gets an OpenAI-compatible API and a chat page.
+    language model gets an OpenAI-compatible API and a chat page. Several LoRA adapters share one
+    copy of their base model, and each request chooses an adapter by its name.
 
         coterie serve digits
         coterie serve digits --host 0.0.0.0 --token-file digits.token
+        coterie serve support sales
         coterie serve big --agents 3 --memory 2GB
     """
     with command_output(as_json) as write_output:
@@ -64,29 +66,35 @@ def serve(
         if options.invite and not options.listen:  # The HTTP API keeps its own --host.
             options = replace(options, listen="*:0")
         options.check()
+        if len(source) > 1:
+            options.check_several()
         for package in PACKAGES:
             require_package(package, "coterie serve")
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
         from coterie.serving.http.server import serving_health_checks
         from coterie.serving.loading import source as sources
+        from coterie.serving.models.model import joined
         from coterie.serving.serving_log import ServingLog
 
         access = Access.choose(options.host, options.token_file)
         access = access.allowing(options.allow_origin or ())
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
         with serving_health_checks(endpoint) if options.wait else nullcontext():
-            if options.wait:
-                wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
-            found = sources.Source.find(source, runs)
+            for each in source if options.wait else ():
+                wait_until(partial(_has_weights, each, options.step, runs), f"weights in {each}")
+            found = sources.find_sources(source, runs)
+            names = [options.name or each.name for each in found]
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,
-                ServingLog.open(runs, options.name or found.name) as log,
+                ServingLog.open(runs, joined(names)) as log,
             ):
                 if log.folder:
                     show_run(log.folder)
-                session = ServeSession(source, runs, options, access, endpoint, log, write_output)
-                (_serve_inviting if options.invite else _serve)(session, found)
+                session = ServeSession(
+                    source, names, runs, options, access, endpoint, log, write_output
+                )
+                (_serve_inviting if options.invite else _serve)(session, found[0])
 
 
 def _has_weights(source: str, step: str, runs: Path) -> bool:
@@ -133,7 +141,7 @@ def _serve_alone(session: ServeSession) -> None:
     from coterie.serving.http.server import Server
 
     with (
-        _application(session.source, session.options, session.runs, session.access) as app,
+        _application(session.sources, session.options, session.runs, session.access) as app,
         session.log.reporting(app.figures),
     ):
         report = partial(session.report, app.model.name, app.model.version, can_chat(app.model))
@@ -142,7 +150,7 @@ def _serve_alone(session: ServeSession) -> None:
 
 @expand_options(ServeOptions)
 def replica(
-    source: Source,
+    source: Sources,
     replica_name: Annotated[str, typer.Argument()],
     options: ServeOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
@@ -159,17 +167,23 @@ def replica(
 
 @contextmanager
 def _application(
-    source: str, options: ServeOptions, runs: Path, access: Access
+    sources: Sequence[str], options: ServeOptions, runs: Path, access: Access
 ) -> Iterator[ServingApp]:
     """Yield the serving application, which loads newer weights as soon as they appear."""
     from coterie.serving.http.app import ServingApp
     from coterie.serving.loading.open import newest_version
+    from coterie.serving.models.model import joined, served_models
     from coterie.serving.replacing import NewerModels
 
-    app = ServingApp(options.open_model(source, runs), options.limits, access)
+    def newest() -> str:
+        versions = [newest_version(each, options.step, runs=runs) for each in sources]
+        return joined(versions) if all(versions) else ""
+
+    app = ServingApp(options.open_models(sources, runs), options.limits, access)
     newer: NewerModels[ServedModel] = NewerModels(
-        lambda: newest_version(source, options.step, runs=runs),
-        lambda: options.open_model(source, runs),
+        newest,
+        lambda: options.open_models(sources, runs),
+        lambda model: joined(each.version for each in served_models(model)),
     )
     with newer.replacing(app.model, app.replace_model):
         yield app
@@ -177,15 +191,16 @@ def _application(
 
 def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     """Serve requests with several replica processes until this process is stopped."""
+    from coterie.serving.models.model import joined
     from coterie.serving.replicas.keeper import open_replicas
     from coterie.stages.open_pool import PoolSettings
 
     options = session.options
     if options.listen and options.use:
         raise JobError(unsupported("serve/joining", f"--use {options.use[0]}"))
-    command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
+    command = [sys.executable, "-m", "coterie.cli", "replica", *session.sources]
     command += _arguments(options, session.runs)
-    invitation, name = invite(session, source, "replicas"), options.name or source.name
+    invitation, name = invite(session, source, "replicas"), joined(session.names)
     pool = PoolSettings(
         [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
         command=command,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -13,7 +13,7 @@ import typer
 
 from coterie.cli.inspection.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.machines.machine_options import Invite
-from coterie.cli.models.model_options import ModelOptions
+from coterie.cli.models.model_options import ModelOptions, warn_if_newer_run
 from coterie.cli.output import Memory, WriteOutput
 from coterie.config.support import unsupported
 from coterie.errors import JobError
@@ -229,6 +229,13 @@ class ServeOptions(SplitOptions):
         if self.ray_address and self.engine != "ray":
             raise JobError("--ray-address needs --engine ray.")
 
+    def check_several(self) -> None:
+        """Raise JobError for options that do not work with several adapters."""
+        if self.has_agents or self.num_stages != 1 or self.listen or self.engine == "ray":
+            raise JobError(unsupported("serve-several/machines"))
+        if self.name or self.model:
+            raise JobError(unsupported("serve-several/options"))
+
     @property
     def num_local(self) -> int:
         if self.agents is not None:
@@ -247,12 +254,25 @@ class ServeOptions(SplitOptions):
         opened = super().open_model(source, runs)
         return replace(opened, name=self.name) if self.name else opened
 
+    def open_models(self, sources: Sequence[str], runs: Path) -> OpenedModel:
+        """Load one model, or several adapters together with their common base model."""
+        if len(sources) == 1:
+            return self.open_model(sources[0], runs)
+        from coterie.serving.loading.open_adapters import open_adapters
+        from coterie.serving.loading.source import find_sources
+
+        for source in sources:
+            warn_if_newer_run(source, runs)
+        found = find_sources(sources, runs)
+        return open_adapters(found, self.step, self.device or None, self.use_keys)
+
 
 @dataclass(frozen=True)
 class ServeSession:
     """The state that the parts of a server share."""
 
-    source: str
+    sources: Sequence[str]
+    names: Sequence[str]  # under which the sources are served
     runs: Path
     options: ServeOptions
     access: Access
@@ -261,6 +281,12 @@ class ServeSession:
     write_output: WriteOutput
     pairing_server: PairingServer | None = None  # with --invite
     _plan_numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+
+    @property
+    def source(self) -> str:
+        """The source of a server that has only one."""
+        (source,) = self.sources
+        return source
 
     def report(self, name: str, version: str, can_chat: bool = False) -> None:
         """Log and print the server's address and the token that clients need."""
@@ -273,6 +299,9 @@ class ServeSession:
         ]
         if can_chat:
             lines[1] = f"OpenAI clients use the base URL {url}/v1 (press Ctrl-C to stop)"
+        if len(self.names) > 1:
+            listed = ", ".join(self.names)
+            lines.append(f"A request chooses its `model` from {listed}, and gets {name} by default")
         if self.options.token_file:  # Keep a long-lived token out of collected logs.
             lines.append(f"Clients need the token in {self.options.token_file}")
         elif token:

@@ -25,6 +25,8 @@ from coterie.errors import JobError, quoted
 
 PEFT_PREFIX = "base_model.model."
 TASK_TYPES = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM")  # Other tasks replace the base model's head.
+# Others, such as PiSSA, subtract the initial adapter from the base model.
+HARMLESS_INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 
 
 def load_adapter_folder(folder: Path, load_base: Callable[[Path, Any], nn.Module]) -> nn.Module:
@@ -32,17 +34,28 @@ def load_adapter_folder(folder: Path, load_base: Callable[[Path, Any], nn.Module
 
     `load_base` receives the folder of the base model, and its `dtype` or "auto".
     """
+    _check_task(folder)
+    # Whole layers that were trained would be rounded to the precision of the base model.
+    dtype = "auto" if has_only_lora_weights(folder) else torch.float32
+    base = load_base(base_folder(folder), dtype)
+    _check_vocabulary(base, folder)
+    return apply_adapter(base, folder)
+
+
+def changes_base_weights(folder: Path) -> bool:
+    """Check whether an adapter replaces weights of its base model, or rewrites them as it loads."""
+    _check_task(folder)
+    initialization = _read_config(folder).get("init_lora_weights", True)
+    return initialization not in HARMLESS_INITIALIZATIONS or not has_only_lora_weights(folder)
+
+
+def _check_task(folder: Path) -> None:
     require_package("peft", f"the adapter {folder}")
     if (task := _read_config(folder).get("task_type")) not in TASK_TYPES:
         raise JobError(
             f"{folder} holds an adapter for the task {task}, but only those of language models "
             "can be opened. Use the run that trained it, or merge it into its base model."
         )
-    # Whole layers that were trained would be rounded to the precision of the base model.
-    dtype = "auto" if has_only_lora_weights(folder) else torch.float32
-    base = load_base(base_folder(folder), dtype)
-    _check_vocabulary(base, folder)
-    return apply_adapter(base, folder)
 
 
 def has_only_lora_weights(folder: Path) -> bool:

@@ -62,7 +62,7 @@ class BaseEngine(ABC):
 
     def __init__(self, tokenizer: Any, end_tokens: Collection[int], max_running: int) -> None:
         self.tokenizer, self.max_running = tokenizer, max_running
-        self._end_tokens = end_tokens
+        self._tokenizers = {"": (tokenizer, end_tokens)}  # by adapter
         self._responses: dict[int, Response] = {}
         self._ids = itertools.count()
 
@@ -91,12 +91,14 @@ class BaseEngine(ABC):
         """Queue a request and return its id, or raise `InvalidRequest`."""
         self.limits.check(request)
         sequence = Sequence(next(self._ids), [*request.prompt, *request.generated])
+        sequence.adapter = request.adapter
         if request.prompt_logprobs is not None:
             sequence.num_targets = len(request.prompt) - 1
-        text = TextStream(self.tokenizer, request)
+        tokenizer, ends = self._tokenizers[request.adapter]
+        text = TextStream(tokenizer, request)
         matcher = None
         if request.constraint:
-            vocabulary = vocabulary_of(self.tokenizer, self._end_tokens)
+            vocabulary = vocabulary_of(tokenizer, ends)
             matcher = vocabulary.matcher(request.constraint, request.generated)
         self._responses[sequence.id] = Response(
             request, sequence, text, self.limits.context_tokens, matcher
@@ -166,7 +168,8 @@ class BaseEngine(ABC):
 
     def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:
         request, stream = response.request, response.text
-        if token in self._end_tokens and not request.ignore_eos:
+        _, ends = self._tokenizers[request.adapter]
+        if token in ends and not request.ignore_eos:
             return stream.finish(), "stop"
         text = stream.add(token)
         length = len(response.sequence.tokens)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 
 from coterie.errors import JobError, format_size
+from coterie.llm.description import blocks_of
+from coterie.llm.generation.adapter_runner import has_one_row_per_token, run_adapters
+from coterie.llm.generation.adapters import adapts_only_dense_layers, selecting
 from coterie.llm.generation.base_engine import (
     BaseEngine,
     Response,
@@ -50,17 +53,30 @@ class Engine(BaseEngine):
     longer be trained or saved. `path` names the way in which it is run. If that way is slow,
     `slow_path` says why, and the engine logs it as a warning.
 
+    If several adapters are attached to the module, `adapters` gives the tokenizer of each.
+
     Raises:
         UnsupportedModel: If the engine cannot reproduce what the module generates.
     """
 
-    def __init__(self, module: Any, tokenizer: Any, options: EngineOptions | None = None) -> None:
-        options = options or EngineOptions()
+    def __init__(
+        self,
+        module: Any,
+        tokenizer: Any,
+        options: EngineOptions | None = None,
+        adapters: Mapping[str, Any] | None = None,
+    ) -> None:
+        options, tokenizers = options or EngineOptions(), adapters or {"": tokenizer}
         self.module = module
         model: Any = base_model(module)
         config = model.config.get_text_config()
-        limits = Limits(model_context_tokens(config), config.vocab_size)
-        self._runner, self.path, self.slow_path = whole_model_runner(module, limits)
+        limits = Limits(model_context_tokens(config), config.vocab_size, tuple(tokenizers))
+        can_share = len(tokenizers) > 1 and adapts_only_dense_layers(model, blocks_of(model))
+        with selecting(limits.adapters[0]):
+            self._runner, self.path, self.slow_path = whole_model_runner(module, limits)
+        self.shares_passes = (
+            can_share and self.path == "packed" and has_one_row_per_token(self._runner)
+        )
         if self.slow_path:
             _LOGGER.warning("%s", self.slow_path)
         budget = _cache_budget(self._runner.layout, options.cache_bytes, model.device)
@@ -74,35 +90,40 @@ class Engine(BaseEngine):
         )
         self._images = ImageResponses(module, context_tokens)
         self.limits = replace(limits, context_tokens=context_tokens)
-        super().__init__(
-            tokenizer, end_tokens(model.generation_config, tokenizer), options.max_running
-        )
+        super().__init__(tokenizer, (), options.max_running)
+        self._tokenizers = {
+            name: (each, end_tokens(model.generation_config, each))
+            for name, each in tokenizers.items()
+        }
 
     def step(self) -> StepOutputs:
-        """Run one forward pass, and return the new outputs by request id. An error ends one."""
+        """Compute one batch, and return the new outputs by request id. An error ends one."""
         if not self._responses:
             return []
         batch = self._scheduler.schedule()
         with_images = {key for key, each in self._responses.items() if each.request.images}
         texts, image_chunks = self._images.take(batch, with_images)
         try:
-            with torch.inference_mode():
-                rows = _as_array(self._runner.run(texts)[0]) if texts.chunks else ()
+            computed = run_adapters(self._runner, texts, self._adapter_of, self.shares_passes)
         except Exception as error:
             return self._fail_running(error)
         self._scheduler.advance(batch)
         outputs: StepOutputs = []
-        for chunk, logits_NV in (*_by_chunk(texts.chunks, rows), *((c, ()) for c in image_chunks)):
+        for chunk, logits_NV in (*computed, *((each, torch.empty(0)) for each in image_chunks)):
             try:
-                self._score(chunk, logits_NV)
-                if chunk.needs_logits:
-                    outputs.append((chunk.id, self._continue(chunk, logits_NV)))
+                with selecting(self._adapter_of(chunk)):
+                    self._score(chunk, logits_NV.numpy())
+                    if chunk.needs_logits:
+                        outputs.append((chunk.id, self._continue(chunk, logits_NV.numpy())))
             except Exception as error:  # One response must not end the others.
                 self.cancel(chunk.id)
                 outputs.append((chunk.id, as_failure(error)))
         return outputs
 
-    def _score(self, chunk: Chunk, logits_NV: Any) -> None:
+    def _adapter_of(self, chunk: Chunk) -> str:
+        return self._responses[chunk.id].request.adapter
+
+    def _score(self, chunk: Chunk, logits_NV: Logits) -> None:
         """Record the log-probabilities of the prompt's tokens that a chunk predicts."""
         response = self._responses[chunk.id]
         if chunk.targets:
@@ -111,7 +132,7 @@ class Engine(BaseEngine):
             parts = whole_prompt_logits(self.module, response.request.prompt, MAX_SCORED_TOKENS)
             _record_scores(response, 0, (row for each in parts for row in _as_array(each)))
 
-    def _continue(self, chunk: Chunk, logits_NV: Any) -> Output:
+    def _continue(self, chunk: Chunk, logits_NV: Logits) -> Output:
         """Sample the token after a chunk. The logits of a response to images are computed here."""
         response = self._responses[chunk.id]
         request, tokens = response.request, response.sequence.tokens
@@ -157,14 +178,6 @@ class Engine(BaseEngine):
 
 def _as_array(logits: torch.Tensor) -> Logits:
     return logits.float().cpu().numpy()
-
-
-def _by_chunk(chunks: Iterable[Chunk], logits_NV: Any) -> Iterator[tuple[Chunk, Logits]]:
-    start = 0
-    for chunk in chunks:
-        end = start + len(chunk.logit_rows)
-        yield chunk, logits_NV[start:end]
-        start = end
 
 
 def _record_scores(response: Response, start: int, rows: Iterable[Logits]) -> None:

@@ -9,12 +9,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from coterie.llm.frozen import FrozenWeight
+from coterie.llm.generation.adapters import (
+    AdaptedLinear,
+    Update,
+    Updates,
+    add_selected,
+    lora_update,
+)
 from coterie.machine.torch_internals import float16_product
 
 Product = Callable[[Tensor], Tensor]
@@ -35,6 +43,7 @@ class LinearWeights(NamedTuple):
     bias_O: Tensor | None
     down_RI: Tensor
     up_OR: Tensor
+    updates: Updates = MappingProxyType({})  # of several adapters, among which each call selects
 
     @classmethod
     def plain(cls, weight_OI: Tensor, bias_O: Tensor | None) -> LinearWeights:
@@ -61,12 +70,16 @@ class FastLinear(nn.Module):
         ups = [layer.up_OR.t() / self.scale for layer in layers]
         self._up_RO: Tensor = torch.block_diag(*ups)  # type: ignore[no-untyped-call]
         self._has_adapter = len(self._up_RO) > 0
+        names = {name for layer in layers for name in layer.updates}
+        self._updates = {name: _joined_update(layers, name, self.scale) for name in names}
 
     def unscaled(self, rows_TI: Tensor) -> Tensor:
         """Return the outputs without the bias, and divided by `scale`."""
         rows_TO = self._product(rows_TI)
         if self._has_adapter:
             rows_TO.addmm_(rows_TI.mm(self._down_IR), self._up_RO)
+        if self._updates:
+            add_selected(self._updates, rows_TI, rows_TO)
         return rows_TO
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -77,12 +90,21 @@ class FastLinear(nn.Module):
         return rows_TO.view(*inputs.shape[:-1], -1)
 
 
+def _joined_update(layers: Sequence[LinearWeights], adapter: str, scale: float) -> Update:
+    parts = [each.updates.get(adapter) or Update(each.down_RI, each.up_OR) for each in layers]
+    up_RO = torch.block_diag(*(each.up_OR.t() / scale for each in parts))  # type: ignore[no-untyped-call]
+    return Update(torch.cat([each.down_RI for each in parts]), up_RO.t())
+
+
 def linear_weights(layer: Any) -> LinearWeights | None:
     """Return the tensors of a linear layer or a plain LoRA layer, or None for any other module."""
     from transformers.pytorch_utils import Conv1D
 
     if _is_peft(layer):
         return _lora_weights(layer)
+    if isinstance(layer, AdaptedLinear):
+        base = linear_weights(layer.base_layer)
+        return None if base is None else base._replace(updates=layer.updates)
     if type(layer) not in (nn.Linear, Conv1D):
         return None
     stored = layer.weight
@@ -206,13 +228,6 @@ def _is_peft(layer: nn.Module) -> bool:
 
 
 def _lora_weights(layer: Any) -> LinearWeights | None:
-    from peft.tuners import lora
-
-    if type(layer) is not lora.Linear or len(layer.active_adapters) != 1:
+    if (update := lora_update(layer)) is None or (base := linear_weights(layer.base_layer)) is None:
         return None
-    name, base = layer.active_adapters[0], linear_weights(layer.base_layer)
-    is_plain = name in layer.lora_A and not (layer.lora_variant or layer.lora_bias[name])
-    if base is None or not is_plain or layer.merged or layer.disable_adapters:
-        return None
-    down_RI, up_OR = (part[name].weight.detach().float() for part in (layer.lora_A, layer.lora_B))
-    return base._replace(down_RI=down_RI, up_OR=up_OR * layer.scaling[name])
+    return base._replace(down_RI=update.down_RI, up_OR=update.up_OR)

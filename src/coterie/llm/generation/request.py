@@ -163,9 +163,16 @@ class Limits:
 
     context_tokens: int
     vocabulary_size: int
+    adapters: tuple[str, ...] = ("",)
 
     def check(self, request: Request) -> None:
         """Raise `InvalidRequest` if the model cannot answer the request."""
+        if request.adapter not in self.adapters:
+            raise InvalidRequest(
+                f"There is no adapter {request.adapter!r:.80}. Set `adapter` to one of "
+                f"{', '.join(map(repr, self.adapters))}.",
+                "adapter",
+            )
         num_tokens = len(request.prompt) + len(request.generated)
         if num_tokens >= self.context_tokens:
             raise ContextExceeded(

@@ -41,6 +41,7 @@ class Sequence:
     num_reused: int = 0  # those of them that were copied from another cache
     capacity: int = 0  # the tokens that the cache has room for
     is_private: bool = False  # If so, its prompt is read in one call, and no prefix is shared.
+    adapter: str = ""  # Only sequences with the same adapter compute the same keys and values.
     num_targets: int = 0  # the tokens after the first whose log-probabilities are still needed
     num_prompt: int = field(init=False)
     snapshots: tuple[int, ...] = ()  # the lengths of the prefixes that the cache can return to
@@ -246,7 +247,7 @@ class Scheduler:
     def _sources(self, sequence: Sequence) -> list[Sequence]:
         can_skip = self._shares(sequence) and not sequence.num_targets  # A cache has no logits.
         others = (*self.running, *self.finished) if can_skip else ()
-        return [other for other in others if self._shares(other)]
+        return [each for each in others if self._shares(each) and each.adapter == sequence.adapter]
 
     def _plan_stops(self, sequence: Sequence) -> tuple[int, ...]:
         """Choose snapshots shortly before the prompt's end, and where it leaves another prompt."""

@@ -49,7 +49,14 @@ from coterie.serving.http.table_responses import (
     table_columns,
     write_table_predictions,
 )
-from coterie.serving.models.model import Arrays, ServedModel, batching_of, is_language_model
+from coterie.serving.models.model import (
+    Arrays,
+    ServedModel,
+    batching_of,
+    is_language_model,
+    joined,
+    served_models,
+)
 from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -99,7 +106,8 @@ class ServingApp:
             model = self._with_engine(model)
         if engine := getattr(model, "async_engine", None):
             engine.figures = self.figures.generation
-        self.model, self.figures.version = model, model.version
+        self.model = model
+        self.figures.version = joined(each.version for each in served_models(model))
         self._routes = self._all_routes(model)
 
     def _with_engine(self, model: Any) -> Any:
@@ -110,7 +118,8 @@ class ServingApp:
             _LOGGER.warning("The OpenAI API is not available for %s. %s", model.name, obstacle)
             return model
         engine = AsyncEngine(model, self.limits.max_wait_s, self._set_hung)
-        return replace(model, async_engine=engine)
+        others = tuple(replace(each, async_engine=engine) for each in model.others)
+        return replace(model, async_engine=engine, others=others)
 
     def close(self) -> None:
         """Stop the model's thread once the waiting requests are done."""
@@ -157,12 +166,12 @@ class ServingApp:
         self.is_hung = is_hung
         self.on_hang(is_hung)
 
-    async def _predict(self, model: ServedModel, inputs: Arrays) -> Outputs:
+    async def _predict(self, model: Any, inputs: Arrays) -> Outputs:
         """Return the model's outputs, and convert any failure to a `Refusal`."""
         try:
             engine: AsyncEngine | None = getattr(model, "async_engine", None)
-            if engine and (requests := await asyncio.to_thread(engine.model.text_requests, inputs)):
-                return engine.model.text_outputs(await engine.generate_texts(requests))
+            if engine and (requests := await asyncio.to_thread(model.text_requests, inputs)):
+                return model.text_outputs(await engine.generate_texts(model, requests))
             return await self._batcher.predict(model, inputs)
         except asyncio.CancelledError:
             self._batcher.drop_abandoned()
@@ -247,10 +256,12 @@ class ServingApp:
         return Response(response)
 
     def _all_routes(self, model: ServedModel) -> Routes:
-        infer = partial(self._infer, OpenInference(model), model)
-        predict = partial(self._predict_rows, model)
+        routes: Routes = {}
+        for each in served_models(model):
+            infer = partial(self._infer, OpenInference(each), each)
+            predict = partial(self._predict_rows, each)
+            routes |= model_routes(each, infer, predict, self.limits.max_batch, self._is_live)
         api = ClientApis(model, getattr(model, "async_engine", None), self._predict)
-        routes = model_routes(model, infer, predict, self.limits.max_batch, self._is_live)
         for path in API_PATHS:
             routes[path] = {"POST": partial(self._client_api, api, path)}
         return routes | server_routes(

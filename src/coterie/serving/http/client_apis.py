@@ -1,4 +1,4 @@
-"""Handles the POST requests of the OpenAI and Anthropic APIs for one served model."""
+"""Handles the POST requests of the OpenAI and Anthropic APIs for a server's models."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
@@ -30,7 +30,7 @@ from coterie.serving.http.openai_api.responses_request import ResponsesParameter
 from coterie.serving.http.openai_api.text_completion import TextCompletionWriter
 from coterie.serving.http.parameters import Parameters, read_parameters
 from coterie.serving.http.response import Refusal, Response, json_response
-from coterie.serving.models.model import ServedModel
+from coterie.serving.models.model import ServedModel, served_models
 
 if TYPE_CHECKING:
     from coterie.serving.async_engine import AsyncEngine
@@ -84,7 +84,7 @@ class ClientApis:
             if (model := embedding_model(self._model)) is None:
                 raise self._wrong_kind("a sentence-transformers model", path)
             parameters = read_parameters(EmbeddingParameters, body)
-            self._served_name(parameters.model)
+            self._named(parameters.model)
             return await embed(parameters, model, self._predict)
         if self._engine is None:
             raise self._wrong_kind("a causal language model that the engine supports", path)
@@ -119,17 +119,16 @@ class ClientApis:
         return writer, first
 
     def _language_model(self, requested: str) -> LanguageModel:
-        assert self._engine is not None
-        self._served_name(requested)
-        return self._engine.model
+        return cast("LanguageModel", self._named(requested))
 
-    def _served_name(self, requested: str) -> str:
-        names = [self._model.name]
+    def _named(self, requested: str) -> ServedModel:
+        """Return the model that a request names, or the first if it names none."""
+        models = {each.name: each for each in served_models(self._model)}
         # A model from the Hub is served without its owner's name.
-        for name in (requested or names[0], requested.rpartition("/")[2]):
-            if name in names:
-                return name
-        raise paths.unknown_model(requested, names)
+        for name in (requested or self._model.name, requested.rpartition("/")[2]):
+            if name in models:
+                return models[name]
+        raise paths.unknown_model(requested, [*models])
 
     def _wrong_kind(self, kind: str, path: str) -> Refusal:
         name = self._model.name

@@ -21,13 +21,14 @@ from coterie.serving.figures import (
     GenerationFigures,
     ServingFigures,
 )
-from coterie.serving.models.model import ServedModel
+from coterie.serving.models.model import ServedModel, joined, served_models
 
 
 def render_metrics(figures: ServingFigures, model: ServedModel) -> tuple[bytes, bytes]:
     """Return the metrics page of a model's server, and its content type."""
+    name = joined(each.name for each in served_models(model))
     return render_page(
-        lambda: chain(request_metrics(figures, model.name), _model_metrics(figures, model))
+        lambda: chain(request_metrics(figures, name), _model_metrics(figures, model, name))
     )
 
 
@@ -94,9 +95,11 @@ def _buckets(limits_s: Iterable[float], counts: Iterable[int]) -> list[tuple[str
     return list(zip([*map(str, limits_s), "+Inf"], accumulate(counts), strict=True))
 
 
-def _model_metrics(figures: ServingFigures, model: ServedModel) -> Iterator[Metric]:
+def _model_metrics(
+    figures: ServingFigures, model: ServedModel, server_name: str
+) -> Iterator[Metric]:
     """Yield the metrics of the model in this process."""
-    labels = [model.name]
+    labels = [server_name]
     for name, text, value in (
         ("coterie_batches", "Batches that the model has computed.", figures.num_batches),
         ("coterie_rows", "Samples that the model has computed.", figures.num_rows),
@@ -113,5 +116,6 @@ def _model_metrics(figures: ServingFigures, model: ServedModel) -> Iterator[Metr
     version = GaugeMetricFamily(
         "coterie_model_info", "The version of the served model.", labels=["model", "version"]
     )
-    version.add_metric([*labels, model.version], 1)
+    for each in served_models(model):
+        version.add_metric([each.name, each.version], 1)
     yield version

@@ -26,7 +26,7 @@ from coterie.serving.http.response import (
     json_response,
     unknown_model,
 )
-from coterie.serving.models.model import ServedModel
+from coterie.serving.models.model import ServedModel, served_models
 
 RequestHeaders = Mapping[bytes, bytes]
 Handler = Callable[[RequestHeaders, Receive], Awaitable[Response]]
@@ -95,13 +95,16 @@ def server_routes(
     is_live: Callable[[], bool] = lambda: True,
 ) -> Routes:
     """Return the routes that are not below a model's path."""
-    index = [{"name": model.name, "version": model.version, "state": "READY"}]
+    served = served_models(model)
+    index = [{"name": each.name, "version": each.version, "state": "READY"} for each in served]
     listed = reading(lambda: Response(orjson.dumps(index)))
     alive = reading(lambda: health_response("live", is_live()))
     server = json_response(descriptions.describe_server())
     page = page_response("chat.html" if descriptions.can_chat(model) else "page.html")
     api = json_response(describe_api(model, max_body_bytes))
-    models = json_response({"object": "list", "data": [descriptions.describe_for_openai(model)]})
+    models = json_response(
+        {"object": "list", "data": [*map(descriptions.describe_for_openai, served)]}
+    )
     tokenizer = json_response(descriptions.describe_tokenizer(model))
     return {
         **({TOKENIZER_PATH: reading(lambda: tokenizer)} if descriptions.can_chat(model) else {}),
@@ -126,9 +129,11 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
     """
     found = re.fullmatch(r"/v[12]/models/([^/:]+)(?:/versions/([^/:]+))?([/:].*)?", path)
     has_openai_api = descriptions.has_openai_api(model)
-    if found and found[1] != model.name:
+    models = {each.name: each for each in served_models(model)}
+    if found and found[1] not in models:
         is_retrieval = path == f"{MODELS_PATH}/{found[1]}"
-        return unknown_model(found[1], [model.name], is_openai=has_openai_api and is_retrieval)
+        return unknown_model(found[1], [*models], is_openai=has_openai_api and is_retrieval)
+    model = models[found[1]] if found else model
     if found and found[2] not in (None, model.version):
         return Refusal(
             404,

@@ -31,14 +31,25 @@ from coterie.training.serialization import find_difference
 
 def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Module:
     """Load a run's base model in float32, and give it the trained adapter or weights."""
+    return with_trained(source, load_run_base(source), weights)
+
+
+def load_run_base(source: Source) -> nn.Module:
+    """Load a run's base model in float32, with the values that it had during training."""
     spec, root = spec_and_root(source)
     model: nn.Module = load_base(spec, root)
     if spec.lora is not None:
         # The adapter has learned to correct the quantised weights, not the original ones.
         for weight, bits in quantized_bits(model, spec.bits).items():
             weight.data = rounded(weight.data, bits)
+    return model
+
+
+def with_trained(source: Source, model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Return a base model with a run's weights. An adapter leaves the given model unchanged."""
+    if (lora := spec_and_root(source)[0].lora) is not None:
         with fork_random_state():
-            model = with_adapter(model, spec.lora, locate_base(source)[1])
+            model = with_adapter(model, lora, locate_base(source)[1])
     names = check_trained(source, model, weights)
     model.load_state_dict({name: weights[name] for name in names}, strict=False)
     return model.eval()

@@ -220,7 +220,7 @@ def load_trained(
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
-        module = _move(_load_pretrained(source, device), device)
+        module = move_to_device(_load_pretrained(source, device), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
@@ -240,7 +240,7 @@ def load_trained(
         )
     else:
         module = build_from_job(source.spec, source.root, weights, signature)
-    module = _move(module, device)
+    module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 
 
@@ -309,7 +309,7 @@ def read_stored(
     return stored, weights
 
 
-def _move(module: nn.Module, device: str | None) -> nn.Module:
+def move_to_device(module: nn.Module, device: str | None) -> nn.Module:
     """Move a module to a device, or raise `JobError` if the device is unavailable."""
     try:
         return module.to(device or device_for(module, best_device()))

@@ -68,10 +68,12 @@ def open_model(
         runs: The folder in which runs are looked up by name.
     """
     trained = load_trained(Source.find(source, runs), step, device=device, model=model)
-    return _language_model(trained, use or {}) or describe_model(trained, use)
+    return describe_language_model(trained, use or {}) or describe_model(trained, use)
 
 
-def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageModel | None:
+def describe_language_model(
+    trained: TrainedModel, use: Mapping[str, Any], adapter: str = ""
+) -> LanguageModel | None:
     """Describe a model that generates text, or return None if it is used in another way."""
     found, module = trained.source, trained.module
     use_spec = merged_use(found.spec, use)
@@ -88,6 +90,7 @@ def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageMo
         max_tokens=use_spec.max_tokens,
         columns=tuple(use_spec.columns or ()),
         vision=find_vision(trained),
+        adapter=adapter,
         separates_reasoning=use_spec.separate_reasoning,
         applies_template=has_template if use_spec.chat_template is None else use_spec.chat_template,
         as_torch_model=None if is_generator else lambda: _torch_model(trained, use_spec),
@@ -115,9 +118,9 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     if found.is_huggingface and use_spec.pooling is not False:
         module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
         trained = replace(trained, module=module)
-    if use_spec.template_options or use_spec.separate_reasoning:
-        key = "template_options" if use_spec.template_options else "separate_reasoning"
-        raise JobError(f"{found.name} does not chat here. Remove `{key}` from `use`.")
+    for key in ("template_options", "separate_reasoning"):
+        if getattr(use_spec, key):
+            raise JobError(f"{found.name} does not chat here. Remove `{key}` from `use`.")
     trained = with_served_actions(trained, use_spec)
     if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)

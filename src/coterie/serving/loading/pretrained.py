@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,18 +32,26 @@ def load_pretrained(folder: Path, is_on_cpu: bool) -> Any:
 
 def load_adapter(folder: Path, *, is_compact: bool = True) -> Any:
     """Load an adapter on the class of its base model that it was trained on."""
+    return load_adapter_folder(folder, partial(load_adapter_base, folder, is_compact=is_compact))
 
-    def load_base(base: Path, dtype: Any) -> Any:
-        is_wrapper = model_class(load_config(base)) != TEXT_CLASS
-        named = language_source(base) if is_wrapper else None
-        version = fitting_version(folder, named) if named else None
-        if source := _compact_source(base):
-            source = replace(source, model_version=version)
-            is_plain = is_compact and dtype == "auto"  # Frozen weights cannot be loaded into.
-            return load_quantized(source, torch.float32, is_compact=is_plain)
-        return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype)
 
-    return load_adapter_folder(folder, load_base)
+def load_adapter_base(
+    folder: Path, base: Path, dtype: Any = "auto", is_compact: bool = True
+) -> Any:
+    """Load the base model of the adapter in `folder`, without that adapter."""
+    version = adapter_version(folder, base)
+    if source := _compact_source(base):
+        source = replace(source, model_version=version)
+        is_plain = is_compact and dtype == "auto"  # Frozen weights cannot be loaded into.
+        return load_quantized(source, torch.float32, is_compact=is_plain)
+    return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype)
+
+
+def adapter_version(folder: Path, base: Path) -> int | None:
+    """Return the `model_version` with which the base model of an adapter must be loaded."""
+    is_wrapper = model_class(load_config(base)) != TEXT_CLASS
+    named = language_source(base) if is_wrapper else None
+    return fitting_version(folder, named) if named else None
 
 
 def language_source(folder: Path) -> ModelSource | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -137,3 +137,15 @@ class Source:
             return newest_run_version(self.path, step, self.learner, self.task)
         newest = max(path.stat().st_mtime for path in (self.path, *self.path.glob("*")))
         return str(int(newest))
+
+
+def find_sources(sources: Iterable[str], runs: Path) -> list[Source]:
+    """Find the sources of a server, or raise JobError if two of them have the same name."""
+    found: dict[str, Source] = {}
+    for source in (Source.find(each, runs) for each in sources):
+        if (other := found.setdefault(source.name, source)) is not source:
+            raise JobError(
+                f"{other.path} and {source.path} would both be served as {source.name}. Remove "
+                "one of them, or rename its folder."
+            )
+    return [*found.values()]

@@ -20,6 +20,7 @@ from coterie.llm.chat_prompt import chat_request
 from coterie.llm.chat_template import PLAIN_TEMPLATE
 from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
+from coterie.llm.generation.adapters import selecting
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
@@ -68,16 +69,26 @@ class LanguageModel(TextGenerator):
     # Describes the same module as a function from tokens to logits, which can be exported.
     as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
     async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
+    adapter: str = ""  # its name among the module's adapters, if the module has several
+    others: tuple[LanguageModel, ...] = ()  # The first of those adapters lists the rest.
+    _tokenizers: Mapping[str, Any] = field(default_factory=dict, repr=False)  # by adapter
     # Holds the engine, or the reason why there is none. Renamed copies of the model share it.
     _engine: list[BaseEngine | str] = field(default_factory=list, repr=False)
 
     preprocessing = Preprocessing(TextGenerator.inputs, dict, (TOKEN_INPUTS[:1], TOKEN_INPUTS))
 
+    def with_others(self, others: Sequence[LanguageModel]) -> LanguageModel:
+        """Join the models of a module's other adapters, so that all use one engine."""
+        tokenizers = {each.adapter: each.tokenizer for each in (self, *others)}
+        joined = (replace(each, _tokenizers=tokenizers, _engine=self._engine) for each in others)
+        return replace(self, _tokenizers=tokenizers, others=tuple(joined))
+
     def start_engine(self, max_running: int = EngineOptions.max_running) -> str:
         """Build the engine unless it exists. Return why the model cannot have one, or else ""."""
         if not self._engine:
             try:
-                self._engine.append(Engine(self.module, self.tokenizer, EngineOptions(max_running)))
+                options = EngineOptions(max_running)
+                self._engine.append(Engine(self.module, self.tokenizer, options, self._tokenizers))
             except UnsupportedModel as error:
                 self._engine.append(str(error))
         return self._engine[0] if isinstance(self._engine[0], str) else ""
@@ -199,6 +210,7 @@ class LanguageModel(TextGenerator):
 
     def greedy(self, request: Request) -> Request:
         """Check a request, and give it the settings of `predict`."""
+        request = replace(request, adapter=self.adapter)
         if not self.start_engine():
             self.engine.limits.check(request)
         sampling = self.sampling(temperature=0.0)
@@ -210,6 +222,10 @@ class LanguageModel(TextGenerator):
         if has_images or not (self.needs_generate or self.start_engine()):
             return self._generate(requests)
         return [self._search(self._padded([each.prompt]))[0] for each in requests]
+
+    def generate_tokens(self, encoded: Any) -> Any:
+        with selecting(self.adapter):
+            return super().generate_tokens(encoded)
 
     def continue_tokens(self, encoded: Any) -> list[str]:
         return [response.text for response in self._search(encoded)]
@@ -301,6 +317,7 @@ class LanguageModel(TextGenerator):
         if inputs.get(MASK, ids_BT).shape != ids_BT.shape:
             raise JobError(f"{MASK} and {TOKENS} differ in shape. Send a value for each token.")
         tensors = {name: as_tensor(v).to(device_of(self.module)) for name, v in inputs.items()}
-        with torch.inference_mode():  # One row at a time, because rows may be different clients'.
+        # One row at a time, because rows may be different clients'.
+        with torch.inference_mode(), selecting(self.adapter):
             rows = ({n: v[row : row + 1] for n, v in tensors.items()} for row in range(len(ids_BT)))
             return np.concatenate([as_array(self.module(**row).logits) for row in rows])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -59,6 +59,20 @@ class ServedModel(Protocol):
 def batching_of(model: ServedModel) -> Batching:
     """Return how a model can be batched, as `open_model` has determined."""
     return getattr(model, "batching", _INDEPENDENT)
+
+
+def served_models(model: ServedModel) -> list[ServedModel]:
+    """Return a model, followed by the other adapters that are served on its base model."""
+    return [model, *getattr(model, "others", ())]
+
+
+def joined(names: Iterable[str]) -> str:
+    """Return the name or the version of a server, given those of its models.
+
+    >>> joined(["support", "sales"])
+    'support+sales'
+    """
+    return "+".join(names)
 
 
 def is_language_model(model: ServedModel) -> bool:

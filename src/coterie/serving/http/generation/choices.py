@@ -150,6 +150,7 @@ def _decoded(request: Request, decoding: Decoding, model: LanguageModel) -> Requ
         stop=(*request.stop, *decoding.stop),
         ignore_eos=decoding.ignore_eos,
         logprobs=decoding.logprobs,
+        adapter=model.adapter,
     )
     model.engine.limits.check(request)
     return request
