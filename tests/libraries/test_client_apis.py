@@ -188,6 +188,16 @@ def test_a_stream_equals_the_whole_response(client, post, script, text):
     assert len(calls) == text.count(CALL)
 
 
+def test_a_call_that_is_cut_off_anywhere_cannot_be_run(app, post, script):
+    script(CALL)
+    for max_tokens in range(1, app.model.tokenize(CALL).index(app.model.tokenize("}")[0]) + 1, 3):
+        chunks = events_of(post(CHAT, tools=TOOLS[CHAT], max_tokens=max_tokens, stream=True))
+        calls = [c for each in chunks for c in each["choices"][0]["delta"].get("tool_calls", ())]
+        if calls:
+            with pytest.raises(json.JSONDecodeError):  # Clients read empty arguments as an object.
+                json.loads("".join(call["function"]["arguments"] for call in calls) or "{}")
+
+
 def test_a_tool_of_messages_can_ask_for_unchecked_arguments(post, script):
     script(CALL)
     tools = [{**TOOLS[MESSAGES][0], "eager_input_streaming": True}]

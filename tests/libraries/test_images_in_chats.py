@@ -333,6 +333,23 @@ def test_the_server_takes_only_data_urls(models, monkeypatch):
             tokens, skip_special_tokens=True
         )
         assert response.usage.prompt_tokens == plain_inputs(folder, chat)["input_ids"].shape[1]
+        data_url = url(png(PICTURES["a.png"]))
+        source = {"type": "base64", "media_type": "image/png", "data": data_url.partition(",")[2]}
+        for route, field, limit, image in (
+            (
+                "responses",
+                "input",
+                "max_output_tokens",
+                {"type": "input_image", "image_url": data_url},
+            ),
+            ("messages", "messages", "max_tokens", {"type": "image", "source": source}),
+        ):
+            turn = {"role": "user", "content": [image, chat[0]["content"][1]]}
+            body = {field: [turn], limit: NUM_NEW, "temperature": 0}
+            found = client.post(route, body=body, cast_to=object)
+            (part,) = found.get("content") or found["output"][0]["content"]
+            assert part["text"] == response.choices[0].message.content
+            assert found["usage"]["input_tokens"] == response.usage.prompt_tokens
         assert ask(url(png(picture(0, 600, 600)))).choices  # far more bytes than the context has
         path = Path("a.png").absolute()
         for image in ("a.png", str(path), path.as_uri(), f"{address}/a.png"):
