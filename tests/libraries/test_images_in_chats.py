@@ -21,6 +21,7 @@ from coterie.llm import image_inputs
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Sampling
 from coterie.serving.loading.open import open_model
+from coterie.serving.stages.generation_service import SplitLanguageModel
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.sharing.codec import decode, encode
 from tests.libraries.families import CHAT_TEMPLATE, save_family
@@ -32,6 +33,7 @@ from tests.libraries.vision_models import (
     save_vision_model,
 )
 from tests.support.http_server import serving
+from tests.support.refusals import refusal
 
 openai = pytest.importorskip("openai")
 pytestmark = pytest.mark.filterwarnings("ignore:.*responses were cut off")
@@ -310,7 +312,15 @@ def test_a_split_run_refuses_images(models):
     Path("data.csv").write_text("image,prompt,response\na.png,?,a\nb.png,?,b\n")
     done = run("finetune", models("gemma3"), "data.csv", "--agents=2", "--stages=2", "--steps=1")
     assert done.exit_code == 2
-    assert "images" in done.output
+    assert refusal("split/images") in " ".join(done.output.split())
+
+
+def test_a_split_server_refuses_images(models):
+    model = open_model(models("gemma3"))
+    split = SplitLanguageModel(model.name, model.version, model.module, model.tokenizer)
+    assert split.chat_request([user("What?")]).prompt == model.chat_request([user("What?")]).prompt
+    with pytest.raises(JobError, match=refusal("serve-split/images")):
+        split.chat_request([user("a.png", "What?")], folder=Path())
 
 
 def test_the_server_takes_only_data_urls(models, monkeypatch):
