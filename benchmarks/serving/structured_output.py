@@ -1,9 +1,9 @@
 """Measure whether sampled responses are valid under their schemas, and what the constraint costs.
 
-Two engines with the same model get the same prompts, which show the schema. One is constrained, and
-samples until each response ends. The other samples the same numbers of tokens freely. The engines
-take turns after every token, so that other programs slow both alike. The times include reading the
-prompts. They exclude compiling a schema, which happens once and is reported separately.
+Two engines share one model and get the same prompts, which show the schema. One is constrained, and
+samples until each response ends. The other samples the same numbers of tokens freely. They take
+turns after every token, so that other programs slow both alike, and swap roles after every round.
+The times include reading the prompts. Compiling a schema happens once, and is reported separately.
 
 Rounds continue until enough responses have finished. jsonschema validates them, including formats.
 """
@@ -25,6 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from coterie.data.pretrained.model_files import download
 from coterie.llm.constraints.rules import OutputRules
+from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.open import open_model
 
@@ -142,8 +143,10 @@ def is_valid(text: str, schema: Any) -> bool:
 
 
 def measure(args: argparse.Namespace) -> Iterator[Row]:
-    model, twin = (open_model(str(download(args.model))) for _ in range(2))
-    tasks, seeds, engines = [], itertools.count(), [model.engine, twin.engine]
+    model, tasks, seeds = open_model(download(args.model)), [], itertools.count()
+    # Two copies of the weights can differ in speed by more than the constraint costs.
+    engines = [model.engine, Engine(model.module, model.tokenizer)]
+    assert engines[0].path == engines[1].path
     for text, kind in TASKS.items():
         schema = kind.model_json_schema()
         content = (
@@ -162,6 +165,7 @@ def measure(args: argparse.Namespace) -> Iterator[Row]:
             progress(f"{remaining} responses remain for {num_clients} clients")
             batch = [*itertools.islice(upcoming, min(num_clients, remaining))]
             requests = [replace(each, sampling=Sampling(seed=next(seeds))) for _, each in batch]
+            engines.reverse()
             speeds, texts = run_round(engines, requests)
             yield {"table": "speed", "clients": len(batch), **speeds}
             for (schema, _), text in zip(batch, texts, strict=True):
