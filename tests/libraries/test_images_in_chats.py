@@ -372,3 +372,52 @@ def test_the_server_takes_only_data_urls(models, monkeypatch):
         monkeypatch.setattr(image_inputs, "MAX_PIXELS", 100)
         with pytest.raises(openai.BadRequestError, match="Scale them down"):
             ask(url(png(PICTURES["a.png"])))
+
+
+@pytest.fixture
+def short_run(models):
+    Path("data.csv").write_text("image,prompt,response\na.png,What?,a\nc.png,What?,c\n")
+    coterie.finetune(models("qwen3-vl"), "data.csv", name="run", steps=1, validation="data.csv")
+
+
+def test_predict_never_drops_images_silently(short_run):
+    def predict(*arguments):
+        done = run("predict", "run", *arguments, f"--use=max_tokens={NUM_NEW}", "--json")
+        return [each["output"].strip() for each in json.loads(done.stdout)["answers"]], done.stderr
+
+    expected, _ = predict("data.csv")
+    assert expected[0] != expected[1]
+    found = {"validation": predict()[0]}
+    for column in ("text", "input"):
+        Path("new.csv").write_text(f"Image,{column}\na.png,What?\nc.png,What?\n")
+        found[column] = predict("new.csv")[0]
+    assert found == dict.fromkeys(found, expected)
+    assert "images are not used" in predict("data.csv", "--use=columns=[prompt]")[1]
+    Path("paths.csv").write_text("image\na.png\nc.png\n")
+    Path("photos").mkdir()
+    PICTURES["a.png"].save("photos/a.png")
+    for name in ("paths.csv", "a.png", "photos"):
+        assert "An image needs a prompt" in run("predict", "run", name).stderr
+
+
+def test_an_adapter_of_the_encoder_alone_trains_on_images_and_refuses_mere_text(models):
+    records = [{"image": "a.png", "prompt": "?", "output": "A"}, {"prompt": "?", "output": "B"}]
+    lora = {"modules": ["attn.qkv"]}
+    task = task_of(models("qwen3-vl"), records, lora=lora)
+    model = task.build()
+    for number in range(2):
+        for loss in task.partial_losses(model, task.fetch([number])):
+            loss.backward()
+    assert all(p.grad is not None for p in model.parameters() if p.requires_grad)
+    with pytest.raises(JobError, match="only layers of an encoder"):
+        task_of(models("qwen3-vl"), records[1:], lora=lora).build()
+
+
+def test_errors_state_one_problem_and_one_remedy(models):
+    record = {"image": "gone.png", "question": "What?", "answer": "Dots."}
+    with pytest.raises(JobError, match=r"does not exist\. Correct its path\.$"):
+        task_of(models("gemma3"), [record])
+    with pytest.raises(JobError, match=r"^`task.lora.modules` names qproj.*default layers\.$"):
+        task_of(
+            models("gemma3"), [record | {"image": "a.png"}], lora={"modules": ["qproj"]}
+        ).build()

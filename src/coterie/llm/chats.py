@@ -43,7 +43,7 @@ from coterie.llm.chat_messages import (
 from coterie.llm.chat_records import Records, read_records
 from coterie.llm.chat_template import NO_VISION, Message, Tools, check_messages, check_text
 from coterie.llm.image_parts import IMAGES, images_of, is_image_part
-from coterie.llm.image_records import with_full_paths, with_listed_images
+from coterie.llm.image_records import NO_PROMPT, lists_images, with_full_paths, with_listed_images
 from coterie.runs.log.event_text import join_some
 
 MESSAGE_FIELDS = ("role", "content", "weight", "tool_calls")
@@ -126,6 +126,10 @@ def parse_prompts(
         if "response" in options.columns and own:
             own["response"] = options.columns["response"]
         _rename(fields, own)
+        if lists_images(fields, options) and fields.keys().isdisjoint((*PROMPTS, *CONVERSATIONS)):
+            if "text" not in fields:
+                raise JobError(NO_PROMPT)
+            fields["prompt"] = fields.pop("text")
         if fields.keys() & PROMPTS and fields.keys().isdisjoint((*RESPONSES, *CONVERSATIONS)):
             fields["response"] = ""
         chat = _take_chat(place, fields, options)

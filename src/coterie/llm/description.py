@@ -111,6 +111,11 @@ def encoder_tensors(model: nn.Module) -> set[Tensor]:
     return {each for part in encoders for each in (*part.parameters(), *part.buffers())} - tied
 
 
+def trains_only_encoders(model: nn.Module) -> bool:
+    """Check whether a text without images or sounds passes through no trained parameter."""
+    return {each for each in model.parameters() if each.requires_grad} <= encoder_tensors(model)
+
+
 def freeze_encoders(model: nn.Module, model_version: int | None = None) -> None:
     """Exclude the encoders from the training of all weights. Version 1 has included them."""
     for tensor in encoder_tensors(model) if model_version != 1 else ():

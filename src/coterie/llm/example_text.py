@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Sequence
 from itertools import pairwise
@@ -14,6 +15,7 @@ from coterie.llm.chat_rendering import num_shared
 
 WIDTH_CHARS = 88
 MAX_PART_LINES = 24
+_REPEATED_TOKEN = re.compile(r"(<[^<>\s]{1,40}>|\[\w{1,40}\])\1{7,}")
 
 
 class Part(TypedDict):
@@ -56,6 +58,12 @@ def example_lines(parts: Sequence[Part]) -> list[str]:
 
 
 def _rows(text: str) -> list[str]:
+    """Wrap a text, and abbreviate the repeated token that stands for an image.
+
+    >>> _rows("<start>" + "<image>" * 64 + "What?")
+    ['<start><image>(64 times)What?']
+    """
+    text = _REPEATED_TOKEN.sub(lambda run: f"{run[1]}({len(run[0]) // len(run[1]):,} times)", text)
     escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] + "\n" * (c == "\n") for c in text)
     return [
         row

@@ -140,6 +140,8 @@ def read_image(url: object, folder: Path | None = None) -> bytes:
         if path.stat().st_size > MAX_FILE_BYTES:
             raise JobError(f"The image {path} is larger than 100 MB. Scale it down.")
         return path.read_bytes()
+    except JobError:  # It is also a ValueError.
+        raise
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise JobError(f"The image {url!r:.80} cannot be read ({reason}). Check it.") from None

@@ -6,14 +6,26 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chat_forms import parse_cell
+from coterie.llm.chat_forms import field_name, is_filled, parse_cell
 from coterie.llm.chat_messages import take
 from coterie.llm.chat_template import Message
 from coterie.llm.image_parts import IMAGES, image_path, images_of, is_image_part, is_path, url_of
 
 IMAGE_FIELDS = (IMAGES, "image")
 PLACEHOLDER = "<image>"  # as in the data of LLaVA
+NO_PROMPT = (
+    "An image needs a prompt. List the images in a table with the columns `image` and `prompt`."
+)
+
+
+def lists_images(record: object, options: ChatOptions) -> bool:
+    """Check whether a record has images that the model can read, and that are not ignored."""
+    if options.vision is None or not isinstance(record, Mapping):
+        return False
+    names = {*IMAGE_FIELDS} - {*map(field_name, options.ignore)}
+    return any(field_name(name) in names and is_filled(value) for name, value in record.items())
 
 
 def with_listed_images(messages: Sequence[Message], fields: dict[str, Any]) -> list[Message]:

@@ -31,6 +31,8 @@ def with_adapter(base: Any, lora: LoraSpec, revision: str | None = None) -> Any:
     """
     try:
         return _adapted(base, lora, lora.targets or choose_targets(base, lora), revision)
+    except JobError:  # It is also a ValueError.
+        raise
     except (ValueError, TypeError) as error:
         raise JobError(
             f"LoRA cannot be added to this model ({quoted(error):.300}). Name its linear layers in "

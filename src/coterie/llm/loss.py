@@ -51,6 +51,8 @@ def summed_losses(
             logits = _label_logits(model, row, _arguments(model, row, vision))
         loss = F.cross_entropy(logits.float(), row.labels_L.to(device), reduction="sum")
         del logits  # the backward pass needs their memory
+        if torch.is_grad_enabled() and not loss.requires_grad:  # Text skips an encoder's adapter.
+            loss = loss + 0 * sum(each.sum() for each in model.parameters() if each.requires_grad)
         yield loss
 
 

@@ -23,6 +23,7 @@ from coterie.data.pretrained.loading import load_config
 from coterie.errors import JobError
 from coterie.llm.attention import check_causal, enable_packing
 from coterie.llm.chat_examples import ChatExamples, Example, image_files, load_job_examples
+from coterie.llm.description import trains_only_encoders
 from coterie.llm.image_inputs import job_vision
 from coterie.llm.lora_targets import with_adapter
 from coterie.llm.loss import summed_losses
@@ -109,6 +110,11 @@ class LanguageModel:
             return self._load(torch.float32).train()
         _, commit = locate(self.spec, self.root)
         model: nn.Module = with_adapter(self._frozen_base, self.spec.lora, commit)
+        if not self.has_images and trains_only_encoders(model):
+            raise JobError(
+                "`task.lora.modules` names only layers of an encoder, but the data has no images. "
+                "Add layers of the text model, such as q_proj, or remove `modules`."
+            )
         initialize_adapter(model, torch.initial_seed())  # the learner has set the job's seed
         keep_only_adapter_in_state(model)
         return model.train()

@@ -9,6 +9,7 @@ from typing import Any
 
 from coterie.config.chat_options import ChatOptions
 from coterie.data.data_file import DataFile
+from coterie.data.images import IMAGES
 from coterie.data.sample_files import warn
 from coterie.data.sources import DataSource, reading
 from coterie.errors import JobError
@@ -18,6 +19,7 @@ from coterie.llm.chat_tokens import naming_place
 from coterie.llm.chats import Chat, header_forms, note_fields, parse_prompts
 from coterie.llm.generation.request import Request
 from coterie.llm.image_parts import images_of
+from coterie.llm.image_records import IMAGE_FIELDS, NO_PROMPT, lists_images
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import OUTPUT
 from coterie.serving.outputs.class_predictions import Prediction
@@ -30,10 +32,14 @@ def predict_chats(
     model: object, paths: Sequence[Path], options: ChatOptions, id_column: str
 ) -> list[Prediction] | None:
     """Return a response to each record, or None if the files hold plain texts or token ids."""
-    if not isinstance(model, LanguageModel) or model.columns or not paths:
+    if not isinstance(model, LanguageModel) or not paths:
         return None
     options = replace(options, vision=model.vision)
     files = [file for path in paths for file in DataSource.of(path).files()]
+    for file in files if model.vision else ():
+        _check_images(file, options, model.columns)
+    if model.columns:
+        return None
     contents = [_read(file, options) for file in files]
     if not any(isinstance(c, tuple) and _has_prompts(c[0], options) for c in contents):
         return None
@@ -65,8 +71,23 @@ def predict_chats(
     return predictions
 
 
+def _check_images(file: DataFile, options: ChatOptions, columns: Sequence[str]) -> None:
+    """Refuse images without prompts, and warn about those that `columns` leaves out."""
+    if file.suffix in IMAGES or file.path.is_dir():
+        raise JobError(f"{file}: {NO_PROMPT}")
+    if not columns or isinstance(content := _read(file, options), JobError):
+        return
+    if any(lists_images(record, options) for _, record in content[0]):
+        note = (
+            "The images are not used, because `columns` selects only texts. To use them, name the "
+            "column of the texts `prompt`, and remove `columns`."
+        )
+        warn(file, [note])
+
+
 def _read(file: DataFile, options: ChatOptions) -> tuple[Records, list[str]] | JobError:
-    forms = [*header_forms(options), *((name,) for name in _prompt_names(options))]
+    names = [*_prompt_names(options), *(IMAGE_FIELDS if options.vision else ())]
+    forms = [*header_forms(options), *((name,) for name in names)]
     try:
         with reading(file):
             return read_records(file, forms)
@@ -87,7 +108,7 @@ def _has_prompts(records: Records, options: ChatOptions) -> bool:
         if role in options.columns:
             forms.append((field_name(options.columns[role]),))
     for _, record in records:
-        if isinstance(record, list) and are_messages(record):
+        if (isinstance(record, list) and are_messages(record)) or lists_images(record, options):
             return True
         names = {*map(field_name, record)} if isinstance(record, dict) else set()
         if any(map(names.issuperset, forms)) or (names & prompts and "text" not in names):

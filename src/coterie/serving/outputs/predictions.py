@@ -22,7 +22,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.data.sources import Data
 from coterie.errors import JobError, quoted
+from coterie.llm.chat_examples import image_files
 from coterie.llm.generation.request import Request
+from coterie.llm.image_inputs import process_images
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.inputs.extra_column import read_with_column
@@ -243,7 +245,12 @@ def _respond_to_validation(
         start = len(tokens) // 2 if all(is_trained[1:]) else is_trained.index(True, 1)
         end = [*is_trained, False].index(False, start)
         sampling = model.sampling(temperature=0.0)
-        requests.append(Request(tuple(tokens[:start]), sampling, model.default_max_tokens))
+        request = Request(tuple(tokens[:start]), sampling, model.default_max_tokens)
+        if files := image_files(example):
+            request = replace(
+                request, images=process_images(model.vision, example["prompt"], files)
+            )
+        requests.append(request)
         targets.append(tokens[start:end])
     decode = partial(model.tokenizer.decode, skip_special_tokens=True)
     for request, target, text in zip(requests, targets, model.generate(requests), strict=True):
