@@ -215,12 +215,13 @@ class Checks:
                 return_dict_in_generate=True,
             )
             logprobs = torch.cat(output.logits).float().log_softmax(-1).amax(-1)
-            self._generated[prompt, num_tokens] = output.sequences[0, -num_tokens:], logprobs
+            self._generated[prompt, num_tokens] = output.sequences[0, len(prompt) :], logprobs
         return self._generated[prompt, num_tokens]
 
     def _check_responses(self, engine, prompts, num_tokens=NEW_TOKENS):
         for prompt, outputs in zip(prompts, _respond(engine, prompts, num_tokens), strict=True):
             tokens, logprobs = self._generate_plainly(prompt, num_tokens)
+            outputs = outputs[: len(tokens)]  # Janus stops at its end token in any case.
             found, where = [each.token for each in outputs], f"after {len(prompt)} tokens"
             if found != tokens.tolist():
                 raise Differs(f"The response {where} is {found}, not {tokens.tolist()}.")
