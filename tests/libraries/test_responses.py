@@ -232,6 +232,18 @@ def test_thoughts_without_visible_tags_are_never_a_part_of_the_answer(tmp_path):
     assert model.respond([model.chat_request([ASK])]) == [("Lyon? No.", "Paris", [])]
 
 
+def test_samples_of_a_run_do_not_join_thoughts_and_answers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    folder = save_reciter("base", [*SPECIAL, "<think>", "</think>"])
+    response = {"role": "assistant", "content": "Paris", "thinking": "Lyon? No."}
+    Path("data.jsonl").write_text(json.dumps({"messages": [ASK, response]}))
+    invoke = CliRunner().invoke
+    trained = invoke(app, ["finetune", folder, "data.jsonl", "--name=run", "--steps=1"])
+    [answer] = json.loads(invoke(app, ["predict", "run", "--json"]).stdout)["answers"]
+    is_marked = "after     <think>Lyon? No.</think>Paris" in trained.output
+    assert (answer["target"], answer["output"], is_marked) == ("Paris", "Paris", True)
+
+
 def test_options_override_the_bound_ones_and_the_history_keeps_reasoning(reciter):
     model = open_model(reciter)
     bind_options(model.tokenizer, {"enable_thinking": False})

@@ -27,6 +27,7 @@ from coterie.llm.chats import Chat
 from coterie.llm.example_text import Part, example_parts
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.image_inputs import job_vision
+from coterie.llm.responses.chat_format import ChatFormat
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
@@ -51,6 +52,8 @@ class Sample:
         if chat.messages:
             *before, response = chat.messages[: chat.responses[0] + 1]
             request = chat_request(tokenizer, vision, before, chat.tools, Path())
+            if ChatFormat(tokenizer, ()).hides_thought_markers:
+                request = replace(request, skip_special_tokens=False)
             return cls(before[-1]["content"], response["content"], request)
         ids = tokenizer(chat.text, verbose=False)["input_ids"]
         length = min(TEXT_PROMPT_TOKENS, math.ceil(len(ids) / 2))

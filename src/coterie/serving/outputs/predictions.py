@@ -24,6 +24,7 @@ from coterie.data.sources import Data
 from coterie.errors import JobError, quoted
 from coterie.llm.chat_examples import image_files
 from coterie.llm.generation.request import Request
+from coterie.llm.generation.text import as_outputs
 from coterie.llm.image_inputs import process_images
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
@@ -254,7 +255,10 @@ def _respond_to_validation(
         targets.append(tokens[start:end])
     decode = partial(model.tokenizer.decode, skip_special_tokens=True)
     for request, target, text in zip(requests, targets, model.generate(requests), strict=True):
-        row = {"prompt": decode(request.prompt), "target": decode(target), "output": text}
+        expected = decode(target)
+        if model.always_separates_reasoning:  # The output has no reasoning either.
+            expected = model.parse(request, as_outputs(model.tokenizer, request, target)).text
+        row = {"prompt": decode(request.prompt), "target": expected, "output": text}
         yield {name: value.strip() for name, value in row.items()}
 
 
