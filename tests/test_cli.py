@@ -147,6 +147,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "finetune": [
             *("model", "data", *LEARN, "--steps", "--lora", "--full", "--batch", "--lr"),
             *("--max-length", "--validation", "--columns", "--keep", "--ignore"),
+            "--template-option",
             *("--stages", "--bits"),
             *("--trust-remote-code", "--dry-run", "--set"),
             *("--resume", "--resume-from", "--runs", "--json", "--plain"),
@@ -182,14 +183,15 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--json",
         ],
         "chat": [
-            *("source", "message", *MODEL, "--agents", "--memory", "--stages", "--bits"),
+            *("source", "message", "--image"),
+            *(*MODEL, "--agents", "--memory", "--stages", "--bits"),
             *("--system", "--temperature", "--max-tokens", "--seed"),
             *("--runs", "--json"),
         ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
         "serve": [
             *("source", *MODEL, "--agents", "--memory", "--stages", "--bits"),
-            *("--port", "--host", "--name", "--token-file", "--tls-cert"),
+            *("--port", "--host", "--name", "--token-file", "--allow-origin", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
             *("--invite", "--listen", "--keys", "--ship", "--engine", "--ray-address", "--wait"),
             *("--dashboard", "--runs", "--json"),

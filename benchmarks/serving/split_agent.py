@@ -5,7 +5,7 @@ the `openai` package with a strict tool and `tool_choice: auto`, and needs a num
 tool knows. It does its task twice with greedy responses. The second time, one stage gets SIGKILL
 when the first piece of the call's arguments arrives.
 
-SmolLM2's own chat template has no tools, so the server gets the one in examples/24_agent.
+SmolLM2's own chat template has no tools, so the server gets the one in examples/20_fine_tuning.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from coterie.data.pretrained.model_files import download
 from coterie.serving.http.access import Access
 
 COTERIE = [sys.executable, "-m", "coterie.cli"]
-TEMPLATE = ROOT / "examples" / "24_agent" / "chat_template.jinja"
+TEMPLATE = ROOT / "examples" / "20_fine_tuning" / "tool_template.jinja"
 STAGES = ("a", "b", "c")
 QUESTION = "How many bicycles are in stock in our Lisbon warehouse?"
 STOCK = {"lisbon": 417, "porto": 86}

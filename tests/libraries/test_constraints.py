@@ -41,7 +41,7 @@ from tests.support.failing_replicas import failing_replicas
 
 pytest.importorskip("llguidance")
 
-TOOL_TEMPLATE = Path(__file__).parents[2] / "examples" / "24_agent" / "chat_template.jinja"
+TOOL_TEMPLATE = Path(__file__).parents[2] / "examples" / "20_fine_tuning" / "tool_template.jinja"
 THOUGHT = Thought("<think>\n", "\n</think>\n\n")
 OBJECT = ('<call>\n{"name": "', '", "arguments": ', "}\n</call>", '}\n</call>\n<call>\n{"name": "')
 PARAMETER = ArgumentTags("<parameter=", ">\n", ">\n", "\n</parameter>\n")

@@ -46,7 +46,7 @@ OPTION_SECTIONS = {
     "finetune": {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
         "Training": "steps batch lr max-length seed trust-remote-code set",
-        "Data": "validation columns keep ignore",
+        "Data": "validation columns keep ignore template-option",
         **_TRAINING,
     },
     "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},
@@ -64,7 +64,7 @@ OPTION_SECTIONS = {
     "predict": {EVERYDAY: "out id probabilities", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
-    "chat": {EVERYDAY: "system temperature max-tokens seed", **_LOADING, **_LARGE},
+    "chat": {EVERYDAY: "image system temperature max-tokens seed", **_LOADING, **_LARGE},
     "serve": {
         EVERYDAY: "port host name replicas invite wait",
         **_LOADING,

@@ -77,8 +77,7 @@ def serve(
         from coterie.serving.models.model import joined
         from coterie.serving.serving_log import ServingLog
 
-        access = Access.choose(options.host, options.token_file)
-        access = access.allowing(options.allow_origin or ())
+        access = Access.choose(options.host, options.token_file, options.allow_origin or ())
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
         with serving_health_checks(endpoint) if options.wait else nullcontext():
             for each in source if options.wait else ():

@@ -52,7 +52,7 @@ class ServeArguments(BaseModel):
                 f"The token file {self.token_file!r} is missing on this node. Put a file with the "
                 "clients' token on every node, and name it as `token_file` in args."
             )
-        return Access.choose("", Path(self.token_file)).allowing(self.allow_origin or ())
+        return Access.choose("", Path(self.token_file), self.allow_origin or ())
 
 
 @dataclass

@@ -64,7 +64,7 @@ from coterie.serving.loading.language_run import (
     spec_and_root,
 )
 from coterie.serving.loading.load import read_stored, say_once
-from coterie.serving.loading.pretrained import fitting_version, language_source, load_adapter
+from coterie.serving.loading.pretrained import fitting_version, language_source, open_adapter
 from coterie.serving.loading.source import Source
 from coterie.serving.models import huggingface
 from coterie.serving.models.sentence_embeddings import sentence_files
@@ -228,7 +228,7 @@ def _open_folder(source: Source, merge: bool) -> _Trained:
         )
     # Other kinds of adapters are merged by PEFT, which needs the whole model in memory.
     check_readable(base.name, quantization_of(base.config), "merged")
-    merged = merge_adapter(load_adapter(folder, is_compact=False))
+    merged = merge_adapter(open_adapter(folder, is_compact=False))
     weights = {name: rows_of(values) for name, values in merged.state_dict().items()}
     return _Trained(base, merged, weights=weights, is_loaded=base.model_version != 1)
 

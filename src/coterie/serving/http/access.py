@@ -48,7 +48,7 @@ class Access:
         return replace(self, origins=allowed)
 
     @classmethod
-    def choose(cls, host: str, token_file: Path | None) -> Access:
+    def choose(cls, host: str, token_file: Path | None, origins: Collection[str] = ()) -> Access:
         """Require a token if there is a token file or the address is not loopback.
 
         A missing token file is created, readable only by its owner.
@@ -57,7 +57,7 @@ class Access:
         ('', 43)
         """
         if token_file is None:
-            return cls("" if _is_loopback(host) else secrets.token_urlsafe())
+            return cls("" if _is_loopback(host) else secrets.token_urlsafe()).allowing(origins)
         try:
             if not token_file.exists():
                 write_secret(token_file, f"{secrets.token_urlsafe()}\n")
@@ -72,7 +72,7 @@ class Access:
                 "punctuation marks, without spaces. Correct it, or name a new file to have a "
                 "token generated."
             )
-        return cls(token)
+        return cls(token).allowing(origins)
 
     def check(self, headers: Mapping[bytes, bytes]) -> None:
         """Raise `Refusal` if a request is not authorised."""

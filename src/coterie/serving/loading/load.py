@@ -37,7 +37,7 @@ from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving.loading.language_run import build_language_model
-from coterie.serving.loading.pretrained import load_adapter, load_pretrained
+from coterie.serving.loading.pretrained import load_pretrained, open_adapter
 from coterie.serving.loading.source import Source
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
 from coterie.tasks.building.kinds import model_source, reinforcement_task
@@ -246,7 +246,7 @@ def load_trained(
 
 def _load_pretrained(source: Source, device: str | None) -> Any:
     if source.is_adapter:
-        return load_adapter(source.path)
+        return open_adapter(source.path)
     return load_pretrained(source.path, is_on_cpu=str(device or best_device()) == "cpu")
 
 

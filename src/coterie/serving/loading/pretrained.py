@@ -30,7 +30,7 @@ def load_pretrained(folder: Path, is_on_cpu: bool) -> Any:
     return load_model(folder, needs_head=not has_pooling(folder))
 
 
-def load_adapter(folder: Path, *, is_compact: bool = True) -> Any:
+def open_adapter(folder: Path, *, is_compact: bool = True) -> Any:
     """Load an adapter on the class of its base model that it was trained on."""
     return load_adapter_folder(folder, partial(load_adapter_base, folder, is_compact=is_compact))
 
