@@ -191,6 +191,18 @@ def test_forced_text_survives_a_tokenizer_that_adds_a_space():
     assert Generator(tokenizer, Markup(), OutputRules(PERSON)).check([0])
 
 
+@pytest.mark.parametrize("kind", ["integer", "number"])
+def test_large_bounds_are_not_rounded_outwards(kind):
+    def accepts(value, **bounds):
+        rules = OutputRules({"type": kind, **bounds})
+        return Generator(byte_level_tokenizer(), Markup(), rules).accepts(str(value))
+
+    large = 1234567890123456789
+    assert not accepts(large - 1, minimum=large, maximum=2 * large)
+    assert accepts(large, minimum=-(2**63), maximum=2**63 - 1)
+    assert accepts(-large, minimum=-1.7976931348623157e308, maximum=1.7976931348623157e308)
+
+
 def test_whitespace_is_bounded():
     accepts = Generator(byte_level_tokenizer(), Markup(), OutputRules({"type": "object"})).accepts
     assert accepts(' {\n  "a": [\n    1\n  ]\n}')
@@ -224,6 +236,7 @@ def by_many_keys(value):
 
 REFUSED = {
     "`uniqueItems` at #/properties/a": closed(a={"type": "array", "uniqueItems": True}),
+    "beyond 2**53": {"enum": [{"id": 1234567890123456789}]},
     "`not`": {"not": {"type": "string"}},
     "`minProperties`": {"type": "object", "minProperties": 2},
     "the format 'color'": {"type": "string", "format": "color"},

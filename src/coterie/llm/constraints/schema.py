@@ -19,6 +19,8 @@ Schema = dict[str, Any]
 
 MAX_SCHEMA_BYTES = 100_000
 MAX_DEPTH = 64  # of nested subschemas, also through references
+MAX_EXACT, MAX_BOUND = 2**53, 2**63 - 1  # llguidance reads numbers as floats, and then as int64.
+BOUND_MARGIN = 10_000  # more than the rounding error of a float up to `MAX_BOUND`
 DEFINITIONS = "#/$defs/"
 
 _ONE_SCHEMA = ("items", "additionalItems", "additionalProperties")
@@ -254,7 +256,30 @@ def _checked_keywords(node: Any, path: str) -> Schema:
         raise _unsupported("`minProperties`", path)  # A grammar cannot prevent a repeated key.
     if result.get("additionalItems") is not None and "prefixItems" in result:
         raise _unsupported("`additionalItems` together with `prefixItems`", path)
+    if _has_inexact_number([result.get("const"), result.get("enum"), result.get("multipleOf")]):
+        raise _unsupported("a constant beyond 2**53, which would be rounded,", path)
+    for key in result.keys() & BOUNDS:
+        if abs(result[key]) > MAX_EXACT:
+            result[key] = _tightened(key, int(result[key]), path)
     return result
+
+
+def _has_inexact_number(values: list[Any]) -> bool:
+    while values:
+        if isinstance(value := values.pop(), dict | list):
+            values += value.values() if isinstance(value, dict) else value
+        elif isinstance(value, int | float) and abs(value) > MAX_EXACT:
+            return True
+    return False
+
+
+def _tightened(key: str, bound: int, path: str) -> int:
+    """Move a large bound inwards, so that it still holds after it has been rounded."""
+    sign = 1 if key.lower().endswith("maximum") else -1
+    moved = sign * (min(sign * bound, MAX_BOUND) - BOUND_MARGIN)
+    if abs(moved) > MAX_BOUND - BOUND_MARGIN:
+        raise _unsupported(f"a `{key}` that allows no 64-bit integer", path)
+    return moved
 
 
 def _is_well_formed(key: str, value: Any) -> bool:
