@@ -33,7 +33,7 @@ DOCS, SOURCES, EXAMPLES = ROOT / "docs", ROOT / "src" / "coterie", ROOT / "examp
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch"}
-OTHER_PROGRAMS |= {"export", "llama-cli", "loginctl", "ollama", "ssh", "systemctl"}
+OTHER_PROGRAMS |= {"export", "llama-cli", "lm_eval", "loginctl", "ollama", "ssh", "systemctl"}
 MINIMAL_JOB = {
     "name": "x",
     "task": {"model": "mine:net", "train": "mine:train", "test": "mine:test"},
