@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import groupby, takewhile
 from typing import Any
 
 from coterie.errors import JobError
@@ -23,9 +23,10 @@ LATE_SYSTEM_MESSAGE = (
 
 
 def render_history(messages: Sequence[Json], render: Callable[[list[Json]], Request]) -> Request:
-    """Render the messages, and rearrange their system messages only if the template needs it."""
+    """Render the messages. Their system messages are rearranged only if the template needs it."""
     given = [*map(_with_readable_calls, messages)]
     checked = check_messages(given)
+    given = _with_ordered_results(given)
     leading = [*takewhile(lambda message: message["role"] == "system", checked)]
     rest = given[len(leading) :]
     if len(leading) > 1 and not images_of(leading):
@@ -41,6 +42,21 @@ def render_history(messages: Sequence[Json], render: Callable[[list[Json]], Requ
     request = render([*given[: -len(rest)], *as_user])
     warn_once(LATE_SYSTEM_MESSAGE)
     return request
+
+
+def _with_ordered_results(messages: list[Json]) -> list[Json]:
+    """Put results in the order of their calls, because most templates do not show the ids."""
+    ordered: list[Json] = []
+    for role, group in groupby(messages, lambda message: message["role"]):
+        turn = [*group]
+        calls = ordered[-1].get("tool_calls") if ordered else None
+        if role == "tool" and isinstance(calls, list):
+            results = {str(result.get("tool_call_id")): result for result in turn}
+            call_ids = [str(call.get("id")) for call in calls]
+            if len(results) == len(turn) and sorted(results) == sorted(call_ids):
+                turn = [results[each] for each in call_ids]
+        ordered += turn
+    return ordered
 
 
 def _with_readable_calls(message: Json) -> Json:
