@@ -21,7 +21,7 @@ TYPES = {
 SCHEMA = {"properties": TYPES, "$defs": {"Note": {"type": "string"}}}
 TOOLS = [{"function": {"name": name, "parameters": SCHEMA}} for name in ("put", "put_all")]
 ARGUMENTS = {"text": "    é\n", "line": 3}
-JSON = json.dumps(ARGUMENTS)
+JSON = json.dumps(ARGUMENTS, ensure_ascii=False)
 OBJECT = f'{{"name": "put", "arguments": {JSON}}}'
 
 
@@ -99,6 +99,12 @@ def test_a_thought_within_the_text_hides_its_calls_but_a_mention_of_its_tag_does
     assert parse(IN_TAGS, text := f"Hm. <think>{call}</think> No.") == ("", text, [])
     assert parse(IN_TAGS, text := f"Hm. <think>{call}", is_cut_off=True) == ("", text, [])
     assert parse(IN_TAGS, f"I fix <think>. {call}") == ("", "I fix <think>.", [("put", ARGUMENTS)])
+
+
+def test_arguments_escape_only_the_characters_that_need_it():
+    call = r'<call>{"name": "put", "arguments": {"größe": "北京🙂\u00e9\n\ud83d"}}</call>'
+    assert collect(events_of(IN_TAGS, call)).calls == [("put", r'{"größe": "北京🙂é\n\ud83d"}')]
+    assert collect(events_of(XML, xml(größe="北京"))).calls == [("put", '{"größe": "北京"}')]
 
 
 def test_a_model_may_think_although_its_template_does_not():

@@ -24,6 +24,7 @@ from coterie.llm.constraints.lark import (
 from coterie.llm.constraints.schema import BOUNDS, DEFINITIONS, MAX_DEPTH, Schema, as_mapping
 from coterie.llm.responses.argument_types import properties, typed
 from coterie.llm.responses.markup import ArgumentTags, CallFormat
+from coterie.llm.responses.values import json_string
 
 MAX_PROPERTIES = 64  # Each needs a bit in the parameter of a rule.
 MAX_OPTIONS = 2000
@@ -159,7 +160,7 @@ class _Compiler:
         others = [self._one_type(each) for each in options if each["type"] != "string"]
         constants = [each["const"] for each in strings if "const" in each]
         is_known = "string" in types or not as_mapping(schema)
-        if (strings and not is_known) or any(typed(c, types) != json.dumps(c) for c in constants):
+        if (strings and not is_known) or any(typed(c, types) != json_string(c) for c in constants):
             raise _NeedsJson
         forms = []
         if strings:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import Any
 
-from coterie.llm.responses.values import as_json
+from coterie.llm.responses.values import as_json, json_string
 
 _TYPES = {str: "string", bool: "boolean", int: "number", float: "number", list: "array"}
 _TYPES |= {dict: "object", type(None): "null"}
@@ -34,11 +33,11 @@ def typed(text: str, types: set[str]) -> str:
     ('3', '"3"', '"many"')
     """
     if (value := as_json(text)) is None:
-        return json.dumps(text)
+        return json_string(text)
     kind = {'"': "string", "[": "array", "{": "object", "n": "null", "t": "boolean", "f": "boolean"}
     found = kind.get(value[0], "number")
     is_string = found == "string" or ("string" in types and found not in types)
-    return json.dumps(text) if is_string else value
+    return json_string(text) if is_string else value
 
 
 def _own_types(schema: Mapping[str, Any]) -> set[str]:

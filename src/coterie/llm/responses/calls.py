@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -11,7 +10,13 @@ from coterie.llm.responses.argument_types import properties, typed
 from coterie.llm.responses.cursor import TAG, Cursor, Step, pieces
 from coterie.llm.responses.events import CallArguments, CallEnd, CallStart, Event
 from coterie.llm.responses.markup import NAME, ArgumentTags, CallFormat
-from coterie.llm.responses.values import Malformed, ValueParser, escaped, is_word_character
+from coterie.llm.responses.values import (
+    Malformed,
+    ValueParser,
+    escaped,
+    is_word_character,
+    json_string,
+)
 
 # This ends the opening of a format in which the name and the arguments share a JSON object.
 _OBJECT_START = re.compile(r'(?:\[\s*)?\{[^{}]*"(\w+)":\s*"$')
@@ -156,7 +161,7 @@ class CallParser:
             key = (yield from cursor.run(lambda each: each not in (after_key, "\n"))).strip()
             if not key or key in seen:
                 raise Malformed
-            self._write(f"{', ' * bool(seen)}{json.dumps(key)}: ")
+            self._write(f"{', ' * bool(seen)}{json_string(key)}: ")
             seen.add(key)
             types = missing.pop(key, set())
             if (yield from cursor.take_markup(before := tags.before_string)):

@@ -15,6 +15,7 @@ _JSON_WORD = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?
 _PYTHON_WORDS = {"True": "true", "False": "false", "None": "null"}
 _ESCAPES = dict(zip('"\\bfnrt', '"\\\b\f\n\r\t', strict=True))
 _PYTHON_ESCAPES = {**_ESCAPES, "'": "'", "\n": ""}
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _NUM_HEX_DIGITS = {"x": 2, "u": 4, "U": 8}
 
 
@@ -22,9 +23,15 @@ class Malformed(Exception):
     """The text is not a call, or ends before the call does."""
 
 
+def json_string(text: str) -> str:
+    """Return a text as JSON. Surrogates are escaped, because UTF-8 cannot encode them."""
+    written = json.dumps(text, ensure_ascii=False)
+    return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", written)
+
+
 def escaped(text: str) -> str:
     """Return a text as it is written between JSON's quotes."""
-    return json.dumps(text)[1:-1]
+    return json_string(text)[1:-1]
 
 
 def is_word_character(character: str) -> bool:
@@ -72,7 +79,7 @@ class ValueParser:
         def member() -> Step[None]:
             key = yield from self.key()
             yield from self.expect(assignment)
-            self.write(f"{json.dumps(key)}: ")
+            self.write(f"{json_string(key)}: ")
             yield from self.value(depth + 1)
 
         yield from self.items(end, member)
