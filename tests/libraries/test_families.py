@@ -72,7 +72,7 @@ def test_a_full_size_model_is_planned_without_its_weights(name, options, tmp_pat
 @pytest.mark.parametrize("name", ["gemma4-e", "qwen3.5", "nemotron-h"])
 def test_the_commands_split_serve_and_export_a_family(name, tmp_path):
     def coterie(*arguments):
-        command = [sys.executable, "-m", "coterie", *arguments]
+        command = [sys.executable, "-m", "coterie.cli", *arguments]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=900)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
