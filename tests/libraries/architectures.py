@@ -146,6 +146,7 @@ CHANGES: dict[str, dict[str, Any]] = {
     "step3p5": dict(sliding_window=WINDOW),
     "xlstm": dict(hidden_size=128, embedding_dim=128, chunk_size=16),
     "xmod": dict(default_language="en_XX"),
+    "youtu": dict(pad_token_id=None),  # Otherwise `from_pretrained` erases a stored embedding.
     "zamba": dict(
         layers_block_type=[L, "hybrid"] * 2, attention_hidden_size=2 * WIDTH, attention_head_dim=32
     ),

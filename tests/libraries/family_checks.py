@@ -33,6 +33,7 @@ from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
 from coterie.launch.choose_trainer import launch
+from coterie.llm.description import head_of
 from coterie.llm.generation.engine import EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.model import initialize_adapter
@@ -101,7 +102,7 @@ class Checks:
         """Compare concurrent requests with chunked prompts, and then a conversation's turns."""
         engine = load_engine(self.folder, options=EngineOptions(max_batch_tokens=CHUNK_TOKENS))
         self._check_responses(engine, PROMPTS)
-        counts, head = [], engine.module.get_output_embeddings()
+        counts, head = [], head_of(engine.module)
         forward = head.forward
         head.forward = lambda rows: counts.append(rows[..., 0].numel()) or forward(rows)
         self._check_responses(engine, [PROMPTS[1], PROMPTS[1][::-1]])

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.libraries.architectures import CannotBuild
+from coterie.llm.description import encoder_tensors
+from tests.libraries.architectures import CannotBuild, transformers
 from tests.libraries.family_checks import COLUMNS, REFUSED, WORKS, Checks, other_names, save_model
 
 
@@ -28,6 +29,24 @@ def test_unusual_architectures_are_trained_or_refused(kind, expected, tmp_path):
     checks = Checks(save_model(f"type:{kind}", tmp_path / "base"), tmp_path)
     outcome = checks.run("fine_tuning", shows_traceback=True)
     assert outcome.kind == expected, outcome.reason
+
+
+@pytest.mark.parametrize(
+    ("kind", "column", "expected"),
+    [
+        ("reformer", "split_training", REFUSED),  # Its blocks cannot be traced.
+        ("whisper", "generation", WORKS),  # It has another name for its context length.
+    ],
+)
+def test_unusual_architectures_do_not_crash(kind, column, expected, tmp_path):
+    outcome = Checks(save_model(f"type:{kind}", tmp_path / "base"), tmp_path).run(column)
+    assert outcome.kind == expected, outcome.reason
+
+
+def test_the_head_inside_a_wrapper_is_not_taken_for_an_encoder(tmp_path):
+    folder = save_model("type:nemotron_h_omni", tmp_path)
+    model = transformers.AutoModelForImageTextToText.from_pretrained(folder)
+    assert model.language_model.lm_head.weight not in encoder_tensors(model)
 
 
 @pytest.mark.long

@@ -86,13 +86,20 @@ def blocks_of(model: nn.Module) -> list[nn.Module]:
     return [*max(own, key=lambda part: sum(p.numel() for p in part.parameters()), default=())]
 
 
+def head_of(model: nn.Module) -> nn.Module | None:
+    """Return the output layer. Some wrappers leave it to the language model inside them."""
+    owners: list[Any] = [*wrappers_of(model), text_model(model)]
+    heads = (each.get_output_embeddings() for each in owners if _is_model(each))
+    return next((head for head in heads if head is not None), None)
+
+
 def encoders_of(model: nn.Module) -> list[nn.Module]:
     """Return the modules that only images or sounds pass through, including their projectors."""
     whole: Any = base_model(model)
     text = text_model(whole)
     if not _is_model(whole) or not whole.config.sub_configs:
         return []
-    used = {*_ancestors(whole, text), *_ancestors(whole, whole.get_output_embeddings())}
+    used = {*_ancestors(whole, text), *_ancestors(whole, head_of(whole))}
     parents = wrappers_of(whole)
     beside = [child for parent in parents for child in parent.children() if child not in used]
     # A model without any encoder may still have a final norm beside its text model.

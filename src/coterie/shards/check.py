@@ -37,7 +37,8 @@ def check_architecture(source: ModelSource, generates: bool = False) -> None:
     The logits and all gradients are compared, for every cut that a plan may use. With `generates`,
     logits that are computed with a cache replace the gradients. None of the weights are read.
     """
-    tiny = traits_of(source).tiny
+    with refusing_failures(source, TINY):
+        tiny = traits_of(source).tiny
     if (key := (source_key(tiny), generates)) in _passed:
         return
     with torch.inference_mode(False), torch.enable_grad(), seeded(0, "check"):

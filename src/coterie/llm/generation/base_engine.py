@@ -23,7 +23,7 @@ from coterie.llm.generation.request import (
 from coterie.llm.generation.scheduler import Sequence
 from coterie.llm.generation.text import TextStream
 
-CONTEXT_KEYS = ("max_position_embeddings", "max_seq_len", "context_length")
+CONTEXT_KEYS = ("max_position_embeddings", "max_seq_len", "context_length", "max_target_positions")
 DEFAULT_CONTEXT_TOKENS = 8192  # for recurrent models and others that state no limit
 
 StepOutputs = list[tuple[int, Output | CoterieError]]
