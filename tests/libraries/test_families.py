@@ -80,7 +80,7 @@ def test_the_commands_split_serve_and_export_a_family(name, tmp_path):
     base = save_family(name, tmp_path / "base")
     (tmp_path / "chats.jsonl").write_text("".join(json.dumps(each) + "\n" for each in RECORDS))
     training = ["--steps", "3", "--lr", "0.02", "--stages", "2", "--name", "run"]
-    coterie("finetune", "base", "chats.jsonl", *training)
+    coterie("finetune", "base", "chats.jsonl", "--agents", "2", *training)
     chat = ["chat", "run", "1?", "--json", "--max-tokens", "12", "--temperature", "0"]
     response = json.loads(coterie(*chat, "--stages", "2", "--memory", "1GB"))["response"]
     coterie("export", "run", "--to", "huggingface", "--out", "adapter")
