@@ -24,11 +24,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import openai
-import transformers
 from pydantic import BaseModel, Field
 
 from benchmarks.common.report import ROOT, Results, Row, make_parser, print_table, progress
+from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.model_files import download
 from coterie.serving.http.access import Access
 
@@ -45,17 +44,20 @@ class Lookup(BaseModel):
     city: str = Field(description="The city of the warehouse.")
 
 
-TOOL = openai.pydantic_function_tool(
-    Lookup, name="get_stock", description="Get the number of items in stock in a warehouse."
-)
+def strict_tool() -> Any:
+    import openai
+
+    return openai.pydantic_function_tool(
+        Lookup, name="get_stock", description="Get the number of items in stock in a warehouse."
+    )
 
 
-def run_agent(client: openai.OpenAI, on_arguments: Callable[[], object]) -> Row:
+def run_agent(client: Any, on_arguments: Callable[[], object]) -> Row:
     messages: list[Any] = [{"role": "user", "content": QUESTION}]
     calls, times_s, start_s = [], [], time.perf_counter()
     for _ in range(MAX_TURNS):
         with client.chat.completions.stream(
-            model="model", messages=messages, tools=[TOOL], temperature=0, max_tokens=80
+            model="model", messages=messages, tools=[strict_tool()], temperature=0, max_tokens=80
         ) as stream:
             for event in stream:
                 times_s.append(time.perf_counter())
@@ -107,7 +109,7 @@ def last_stages(runs: Path) -> list[str]:
 
 def measure(args: argparse.Namespace, folder: Path, stack: ExitStack) -> Iterator[Row]:
     model, log, runs = download(args.model), folder / "server.log", folder / "runs"
-    tokenizer = transformers.AutoTokenizer.from_pretrained(model)
+    tokenizer = load_tokenizer(model)
     tokenizer.chat_template = TEMPLATE.read_text()
     tokenizer.save_pretrained(folder / "tokenizer")
     token = Access.choose("", folder / "token").token
@@ -119,6 +121,8 @@ def measure(args: argparse.Namespace, folder: Path, stack: ExitStack) -> Iterato
     stages = {n: start(stack, [*join, "--name", n], folder / f"{n}.log") for n in STAGES}
     progress(wait_for("The plan is .*", server, log))
     url = wait_for(r"Serving .* at (http://[\d.]+:\d+)", server, log)
+    import openai
+
     client = openai.OpenAI(base_url=f"{url}/v1", api_key=token, timeout=PATIENCE_S, max_retries=0)
     victim = stages[last_stages(runs)[args.victim]]
     for label, on_arguments in ("undisturbed", lambda: None), ("one stage killed", victim.kill):

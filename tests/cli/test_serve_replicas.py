@@ -16,4 +16,4 @@ from tests.support.refusals import refusal
 def test_options_that_would_reach_this_machine_only(name, value):
     options = ServeOptions(listen="127.0.0.1:0", **{name: value})
     with pytest.raises(JobError, match=refusal("serve/joining") + f".*--{name} "):
-        serve_with_replicas(SimpleNamespace(options=options, source="digits", runs="runs"), None)
+        serve_with_replicas(SimpleNamespace(options=options, sources=["digits"], runs="runs"), None)

@@ -47,6 +47,7 @@ LOWEST_VERSIONS: Mapping[str, str] = {
     "scipy": "1.11",
     "cryptography": "44",
     "filelock": "3.16",
+    "greenlet": "3.1",
     "spake2": "0.9",
     "zeroconf": "0.140",
 }

@@ -20,7 +20,7 @@ from safetensors.torch import load
 from torch import Tensor
 
 from coterie.data.pretrained.weights_files import (
-    DTYPE_NAMES,
+    STATE_DTYPES,
     TensorFiles,
     TensorInfo,
     file_header,
@@ -208,7 +208,7 @@ def _store_tensor(
     name = ".".join(path)
     while name in tensors or name == METADATA_KEY:  # {"a.b": x} beside {"a": {"b": y}}
         name += "~"
-    if isinstance(dense, Concatenation) or dense.dtype in DTYPE_NAMES:
+    if isinstance(dense, Concatenation) or dense.dtype in STATE_DTYPES:
         tensors[name] = dense
         return {"tensor": name}
     tensors[name] = dense.reshape(-1).view(torch.uint8)

@@ -36,6 +36,8 @@ DTYPES = {
     "C64": torch.complex64,
 }
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+# A saved state uses only the types that every version of safetensors can load.
+STATE_DTYPES = frozenset(dtype for name, dtype in DTYPES.items() if not name.startswith("F8"))
 
 
 class TensorInfo(NamedTuple):

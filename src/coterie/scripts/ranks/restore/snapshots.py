@@ -17,7 +17,7 @@ from typing import Any
 from safetensors.torch import load
 from torch import Tensor, nn
 
-from coterie.data.pretrained.weights_files import DTYPE_NAMES
+from coterie.data.pretrained.weights_files import STATE_DTYPES
 from coterie.errors import CheckpointError
 from coterie.runs.checkpoints.checkpoint import describe_layout
 from coterie.scripts.ranks.contract import RankLink
@@ -136,7 +136,7 @@ def weights_of(model: nn.Module) -> dict[str, Tensor]:
     return {
         name: value
         for name, value in model.state_dict().items()
-        if isinstance(value, Tensor) and is_dense(value) and value.dtype in DTYPE_NAMES
+        if isinstance(value, Tensor) and is_dense(value) and value.dtype in STATE_DTYPES
     }
 
 
