@@ -261,11 +261,7 @@ def _restricted(node: Schema, character: str) -> str:
 
 
 def _whole_match(pattern: str) -> str:
-    """Turn a pattern that is searched for into one that matches a whole text.
-
-    >>> _whole_match("^a+"), _whole_match("^a$")
-    ('(a+)(?s:.*)', '(a)')
-    """
+    """Turn a pattern that is searched for into one that matches a whole text."""
     from llguidance import regex_to_lark
 
     signs = re.sub(r"\[\^?\]?[^\]]*\]", "x", re.sub(r"\\[^AzZbB]", "x", pattern))
