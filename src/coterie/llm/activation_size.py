@@ -85,5 +85,5 @@ class SavedValues:
 
 
 def tables(module: nn.Module) -> set[Tensor]:
-    """Return the matrices of which a token reads only a few rows."""
+    """Return the weights of a module's embedding layers."""
     return {part.weight for part in module.modules() if isinstance(part, nn.Embedding)}

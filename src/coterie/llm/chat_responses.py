@@ -99,7 +99,7 @@ class _Context:
 
 
 class ServedTurns:
-    """Renders turns that start with the served prompt, and end with a token that stops a server."""
+    """Renders a response for training, after the server's prompt and up to its stop token."""
 
     def __init__(self, template: ChatTemplate, endings: Endings) -> None:
         self._template, self._endings = template, endings

@@ -63,7 +63,7 @@ class StoredGroup:
         return {name: kept_exactly(each) for name, each in found.items()}
 
     def read_member(self, model: Any, read: Callable[[str], Tensor], name: str) -> Tensor:
-        """Return one member as a checkpoint in floating point would store it."""
+        """Read one of the group's tensors, in the layout of an unquantized checkpoint."""
         if name not in self.packed:
             return read(name)
         weight = self.packed[name].read(read)

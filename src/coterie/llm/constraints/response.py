@@ -137,7 +137,7 @@ class ResponseGrammar:
         return f"{before} {first} {further} {self._literal(self._before_end(calls.closing))}"
 
     def _before_end(self, markup: str) -> str:
-        """Cut markup off at a token that ends the response."""
+        """Return the part of a template's text that precedes the first stop token."""
         vocabulary = self._grammar.vocabulary
         for text, token in vocabulary.special.items():
             if token in vocabulary.end_tokens:
