@@ -9,12 +9,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from coterie.agents.profiling.links import PROBE_SIZES_BYTES, probe_links
 from coterie.agents.profiling.speed import (
     MAX_STEPS,
     MIN_STEPS,
-    PROBE_SIZES_BYTES,
     fitting_fraction,
-    probe_links,
     probe_steps,
 )
 from coterie.agents.runtime import effects

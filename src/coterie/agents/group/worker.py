@@ -35,7 +35,8 @@ from coterie.agents.group.step import (
     train_round,
 )
 from coterie.agents.group.timed_rounds import train_timed_block
-from coterie.agents.profiling.speed import probe_links, probe_steps
+from coterie.agents.profiling.links import probe_links
+from coterie.agents.profiling.speed import probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileCopy
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch

@@ -1,4 +1,4 @@
-"""Measures the speed and memory of an agent's steps, and its links to other agents."""
+"""Measures the speed and memory of an agent's steps."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import combinations
 from statistics import fmean, median
 from typing import TypeVar
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen, frozen_weights
 from coterie.agents.profiling.layer_costs import measure_layers
@@ -24,11 +22,8 @@ from coterie.errors import Aborted
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
-from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile
+from coterie.transport.control.messages import ProbeSteps, StepProfile
 
-PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
-SLOW_TRIP_S = 0.1  # after a round trip this slow, larger probes add little
-VERY_SLOW_TRIP_S = 1.0  # the limit for the smallest probe
 MAX_PROBE_S = 5.0  # if the minimum of steps takes longer, each size is timed once
 MAX_STEP_S = 1.5  # the target for such a single step
 MIN_SIZE_RATIO = 4  # closer batch sizes say little about the time per sample
@@ -39,7 +34,6 @@ MIN_STEPS = 3
 MAX_STEPS = 50
 STEADY_FRACTION = 0.25  # steady steps are timed for only this fraction of the probe
 STEADY_TOLERANCE = 0.05  # between mean and median; the pauses of a CPU quota exceed it
-NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
 OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
@@ -379,70 +373,3 @@ def _measure_saved(learner: ModelLearner, indices: list[int]) -> int:
     with saved_bytes() as sizes:
         learner.backward(indices)
     return sum(sizes.values())
-
-
-def probe_links(own_name: str, membership: Membership) -> effects.EffectGenerator[LinkMeasurements]:
-    """Measure the latency and the bandwidth of the link to each other agent."""
-    links = []
-    for a, b in combinations(membership.members, 2):
-        if own_name not in (a, b):
-            continue
-        peer = b if own_name == a else a
-        pings = []
-        for _ in range(NUM_PINGS):
-            pings.append((yield from _round_trip_s(own_name == a, peer, torch.zeros(1))))
-        timed = yield from _time_transfers(own_name == a, peer)
-        if own_name == a:
-            latency_s = min(pings) / 2  # longer ones waited for a processor
-            links.append((peer, latency_s, bandwidth_bytes_per_s(latency_s, timed)))
-    return LinkMeasurements(group_version=membership.version, links=tuple(links))
-
-
-def bandwidth_bytes_per_s(latency_s: float, timed: Sequence[tuple[int, float]]) -> float:
-    """Compute a link's bandwidth from pairs of bytes and round-trip seconds, in ascending order.
-
-    Traffic shaping lets the first bytes pass at once, so the time that the last bytes added is more
-    accurate, unless a processor was slow to receive the smaller message.
-
-    >>> bandwidth_bytes_per_s(0.5, [(100, 1.0), (1_100, 3.0)])
-    1000.0
-    """
-    most_bytes, seconds = timed[-1]
-    whole_per_s = most_bytes / max(seconds / 2 - latency_s, 1e-6)
-    if len(timed) == 1:
-        return whole_per_s
-    fewer_bytes, sooner_s = timed[-2]
-    return min(whole_per_s, (most_bytes - fewer_bytes) / max((seconds - sooner_s) / 2, 1e-6))
-
-
-def _time_transfers(
-    is_initiator: bool, peer: str
-) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time round trips of growing size, and stop early on a slow link."""
-    timed: list[tuple[int, float]] = []
-    for probe_bytes in PROBE_SIZES_BYTES:
-        vector = torch.zeros(probe_bytes // 4)
-        seconds = yield from _round_trip_s(is_initiator, peer, vector)
-        timed.append((probe_bytes, seconds))
-        is_slow = torch.tensor([seconds > (SLOW_TRIP_S if len(timed) > 1 else VERY_SLOW_TRIP_S)])
-        if is_initiator:
-            yield effects.SendTensor(peer, is_slow)
-        else:
-            is_slow = yield effects.ReceiveTensor(peer, is_slow)
-        if bool(is_slow):
-            return timed
-    retry_s = yield from _round_trip_s(is_initiator, peer, vector)
-    return [*timed[:-1], (probe_bytes, min(seconds, retry_s))]
-
-
-def _round_trip_s(
-    is_initiator: bool, peer: str, vector_N: Tensor
-) -> effects.EffectGenerator[float]:
-    began_s = yield effects.Now()
-    if is_initiator:
-        yield effects.SendTensor(peer, vector_N)
-        yield effects.ReceiveTensor(peer, vector_N.clone())
-    else:
-        yield effects.ReceiveTensor(peer, vector_N.clone())
-        yield effects.SendTensor(peer, vector_N)
-    return float((yield effects.Now()) - began_s)
