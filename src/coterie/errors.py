@@ -43,6 +43,14 @@ class Aborted(CoterieError):
     """A synchronisation was aborted because an agent left. The contribution is kept and retried."""
 
 
+class PeerUnreachable(Aborted):
+    """The link to another agent has been silent for too long, or cannot be opened."""
+
+    def __init__(self, peer: str) -> None:
+        super().__init__(f"{peer} is unreachable")
+        self.peer = peer
+
+
 class Unavailable(CoterieError):
     """The model cannot take a request at the moment."""
 

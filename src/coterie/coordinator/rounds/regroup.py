@@ -117,6 +117,7 @@ def _next_group(
         members=tuple(members),
         store_endpoint=endpoints[0],
         spare_store_endpoint=endpoints[1] if len(endpoints) > 1 else "",
+        contacts=tuple(hello.endpoint for hello in hellos),
         devices=tuple(hello.device for hello in hellos),
         server_address=server.endpoint if server else "",
         is_asynchronous=run.planning.is_asynchronous,

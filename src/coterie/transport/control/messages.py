@@ -154,6 +154,10 @@ class Heartbeat(WireMessage):
     kind: Literal["heartbeat"] = "heartbeat"
     computing_s: NonNegative = 0.0  # how long an agent's current computation has taken so far
     memory_bytes: Count = 0  # resident in an agent's process
+    round_trip_s: NonNegative = 0.0  # to the coordinator
+    num_connections: Count = 0  # Messages may have been lost whenever this has grown.
+    endpoint: Endpoint = ""  # as in `Hello`, but following the agent's address
+    waiting_s: NonNegative = 0.0  # for other machines, during which no data has moved
 
 
 class StepProfile(WireMessage):
@@ -191,6 +195,7 @@ class RoundAborted(WireMessage):
 
     kind: Literal["round-aborted"] = "round-aborted"
     group_version: Count
+    unreachable: str = ""  # the peer whose link was silent for too long, if that was the cause
 
 
 class GroupFormed(WireMessage):
@@ -410,6 +415,7 @@ class Membership(WireMessage):
     members: tuple[str, ...]
     store_endpoint: str  # the first agent's address store
     spare_store_endpoint: str = ""  # the second agent's, in case the first one dies
+    contacts: tuple[str, ...] = ()  # each agent's current endpoint
     devices: tuple[str, ...] = ()  # each agent's device, as in `Hello`
     server_address: str = ""  # set if the group uses the parameter server
     is_asynchronous: bool = False  # whether agents synchronise only with the server
@@ -421,6 +427,14 @@ class Membership(WireMessage):
     at_once: bool = False
     discards_work: bool = False  # whether the receiver discards its unfinished rounds
     only_probes: bool = False  # The group only measures its links, so no state is sent.
+
+
+class SetAside(WireMessage):
+    """Tells an agent why the run continues without it, and when it is tried again."""
+
+    kind: Literal["set-aside"] = "set-aside"
+    reason: str
+    retry_s: NonNegative
 
 
 class FinishSync(WireMessage):
@@ -568,7 +582,7 @@ AgentMessage = Annotated[
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
-    | PieceRequest | OfferClosed | OfferWeights | SharedValue,
+    | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside,
     _BY_KIND,
 ]  # fmt: skip
 
