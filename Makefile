@@ -4,6 +4,7 @@
 #   test-simulations  whole runs with failures, in virtual time
 #   test-processes    tests with real processes, links and failures
 #   test-libraries    tests with transformers, peft, Lightning and Keras
+#   test-gpu          tests on an emulated GPU, which needs g++
 #   check             formatting, types, imports, doctests and the manual
 #   test-all          all of these, and the suites that CI leaves out
 
@@ -18,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
-.PHONY: test-simulations libraries check lint types arrows doctests fmt clean
+.PHONY: test-gpu test-simulations libraries check lint types arrows doctests fmt clean
 .PHONY: setup bench bench-ray
 
 demo: $(READY)
@@ -28,7 +29,7 @@ setup: $(READY)
 
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes" \
-		--ignore tests/libraries --ignore tests/engines --ignore tests/clients
+		--ignore tests/libraries --ignore tests/engines --ignore tests/clients --ignore tests/gpu
 
 test-simulations: $(READY)
 	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal -m "not processes"
@@ -36,17 +37,19 @@ test-simulations: $(READY)
 # These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)
 	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries \
-		--ignore tests/clients --durations=20
+		--ignore tests/clients --ignore tests/gpu --durations=20
 
 # Examples and failures with real processes, of features that quicker tests also cover.
 test-long: libraries
-	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --ignore tests/clients --durations=5
+	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --ignore tests/clients \
+		--ignore tests/gpu --durations=5
+	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -m long
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
 	$(LIBRARIES)/bin/python -m pytest tests/e2e/test_pool_recovery.py -q -k Generation
 
 test-all:
 	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \
-		test-long test-trackers test-clients test-ray test-flower test-containers
+		test-gpu test-long test-trackers test-clients test-ray test-flower test-containers
 
 # Optional libraries get their own environments, so that the other tests run without them.
 # Each environment also sees the packages of .venv, which saves installing torch again.
@@ -66,6 +69,9 @@ libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n $(WORKERS) --dist worksteal \
 		-m "not long" --ignore tests/libraries/test_trackers.py --durations=5
+test-gpu: libraries
+	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -rs -n $(WORKERS) --dist loadfile \
+		-m "not long" --durations=5
 test-trackers: libraries
 	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
 	$(LIBRARIES)/bin/python -m pytest tests/libraries/test_trackers.py -q -rs

@@ -25,6 +25,7 @@ import yaml
 from hypothesis import settings
 
 from coterie.runs.log.event_log import follow, read
+from tests.support.emulated_cuda import python_path
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
@@ -143,7 +144,7 @@ class Desk:
         process = subprocess.Popen(
             [sys.executable, *map(str, words)],
             cwd=self.folder,
-            env={**os.environ, "PYTHONPATH": str(SOURCES), "COLUMNS": "200"},
+            env={**os.environ, "PYTHONPATH": python_path(SOURCES), "COLUMNS": "200"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
