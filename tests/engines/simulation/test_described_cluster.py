@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import ClusterSimulation, Simulation
+from coterie.sync import recipes
 from coterie.training.learner import LearnerSetup
 from coterie.world import World
 from tests.engines.conftest import finished_epochs
@@ -100,3 +102,24 @@ def test_machines_behind_routers_use_a_parameter_server(played: Any, count: int)
     assert logged.run.membership.dial_results
     assert not any(logged.run.membership.dial_results.values())
     assert logged.of("term")[0]["by_star"]
+
+
+def far_apart(latency_ms: float) -> Engine:
+    links = ClusterLinks(default=LinkSpec(mbit_per_s=100, latency_ms=latency_ms))
+    return on(Cluster(machines=[PC.model_copy(update={"count": 5})], links=links))
+
+
+# A pipeline needs a model with several layers, which `test_groups.py` has.
+@pytest.mark.parametrize("name", [name for name in recipes.RECIPE_NAMES if name != "pipeline"])
+def test_every_recipe_simulates(played: Any, name: str) -> None:
+    recipe, values = recipes.RECIPES[name], {"h": 8, "islands": 2, "rank": 1}
+    needed = inspect.signature(recipe).parameters.values()
+    strategy = recipe(*(values.get(p.name, 0.5) for p in needed if p.default is p.empty))
+    logged = played(repr(strategy), num_epochs=1, engine=far_apart(20), batch=BATCH)
+    assert logged.run.failure == ""
+    assert finished_epochs(logged.audit) == (0,)
+
+
+def test_the_coordinator_is_as_far_away_as_the_other_machines(played: Any) -> None:
+    logged = played("all-reduce", num_epochs=1, engine=far_apart(75), batch=BATCH)
+    assert logged.of("agent")[0]["time_s"] >= 0.075

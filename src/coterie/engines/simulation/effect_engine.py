@@ -47,11 +47,6 @@ class EffectEngine(VirtualTimeEngine):
 
     def _send_via_server(self, sender: str, receiver: str, channel: str, data: bytes) -> None:
         """Deliver data to or from the parameter server after its transfer time."""
-        member = sender if receiver == messages.SERVER else receiver
-        links = [link for link in self._world.links if member in (link.a, link.b)]
-        seconds = min(
-            (link.latency_s + len(data) / link.bytes_per_s for link in links), default=0.0
-        )
         server = self._agents.get(messages.SERVER)
 
         def arrive() -> None:
@@ -61,7 +56,16 @@ class EffectEngine(VirtualTimeEngine):
                     receiver, lambda: self._deliver_data(receiver, sender, channel, data)
                 )
 
-        self._run_in_agent(sender, lambda: self._schedule(seconds, arrive))
+        def send() -> None:
+            self._schedule(self._server_transfer_s(sender, receiver, len(data)), arrive)
+
+        self._run_in_agent(sender, send)
+
+    def _server_transfer_s(self, sender: str, receiver: str, num_bytes: int) -> float:
+        """Return the time until a message to or from the server arrives, if it is sent now."""
+        member = sender if receiver == messages.SERVER else receiver
+        links = [link for link in self._world.links if member in (link.a, link.b)]
+        return min((link.latency_s + num_bytes / link.bytes_per_s for link in links), default=0.0)
 
     def _deliver_data(self, receiver: str, sender: str, channel: str, data: bytes) -> None:
         agent = self._agents.get(receiver)

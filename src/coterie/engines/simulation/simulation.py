@@ -22,6 +22,8 @@ from coterie.coordinator.state.run_report import summary
 from coterie.engines.simulation.agent import AgentCoroutine, SimulatedAgent, free_memory_bytes
 from coterie.engines.simulation.effect_engine import EffectEngine
 from coterie.engines.simulation.faults import Fault, degraded
+from coterie.engines.simulation.first_machine import FirstMachine
+from coterie.engines.simulation.virtual_time import MESSAGE_LATENCY_S
 from coterie.errors import Aborted, CoterieError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
@@ -192,6 +194,7 @@ class ClusterSimulation(Simulation):
         super().__init__(job, setup, world, faults)
         self._restart_s, self._show, self._num_shown = cluster.restart_s, show, 0
         self._cached_links = lru_cache(maxsize=8)(cluster.links_among)
+        self._first_machine = FirstMachine(world.links)
         self._links_by_reporter = lru_cache(maxsize=2)(self._group_by_reporter)
 
     def enable_failures(self, rate_factor: float) -> None:
@@ -222,10 +225,20 @@ class ClusterSimulation(Simulation):
         del self._driver.checkpoints[:-1]  # only the last one is written
         return has_more
 
+    def _control_latency_s(self, name: str) -> float:
+        return max(MESSAGE_LATENCY_S, self._first_machine.latency_s(name))
+
+    def _server_transfer_s(self, sender: str, receiver: str, num_bytes: int) -> float:
+        is_upload = receiver == messages.SERVER
+        member = sender if is_upload else receiver
+        return self._first_machine.transfer_s(member, is_upload, num_bytes, self._now_s)
+
     # -- measurements -----------------------------------------------------------------------------
 
     def _deliver(self, name: str, message: Any) -> None:
         match message:
+            case _ if name == messages.SERVER:
+                super()._deliver(name, message)
             case messages.ProbeSteps(batch_sizes=sizes):
                 self._send_to_coordinator(name, self._probe_result(name, sizes))
             case messages.ProbeLinks(group_version=version):

@@ -185,11 +185,15 @@ class VirtualTimeEngine(ABC):
         else:
             agent.held_actions.append(action)
 
+    def _control_latency_s(self, name: str) -> float:
+        """Return the time that a message takes between an agent and the coordinator."""
+        return MESSAGE_LATENCY_S
+
     def _send_to_coordinator(self, name: str, message: messages.WireMessage) -> None:
         def arrive() -> None:
             self._run_in_agent(name, lambda: self._driver.receive(name, message, self._now_s))
 
-        self._schedule(MESSAGE_LATENCY_S, arrive)
+        self._schedule(self._control_latency_s(name), arrive)
 
     def _send_to_agent(self, name: str, message: messages.WireMessage) -> None:
         incarnation = self._driver.incarnation
@@ -198,7 +202,7 @@ class VirtualTimeEngine(ABC):
             if self._driver.incarnation == incarnation:
                 self._run_in_agent(name, lambda: self._deliver(name, message))
 
-        self._schedule(MESSAGE_LATENCY_S, arrive)
+        self._schedule(self._control_latency_s(name), arrive)
 
     # -- faults -----------------------------------------------------------------------------------
 
