@@ -1,10 +1,8 @@
 """Measures the links and cores of a testbed, and compares them with its settings.
 
 All hosts transfer to and from the bridge over TCP at once, and each must also reach its neighbour.
-A
-perfect stream's payload is 4.4% below the link rate, which includes headers. Cores are measured by
-a
-busy loop on all hosts at once, which shows whether the machine has too few.
+A perfect stream's payload is 4.4% below the link rate, which includes headers. Cores are measured
+by a busy loop on all hosts at once, which shows whether the machine has too few.
 """
 
 from __future__ import annotations
@@ -97,7 +95,9 @@ def measure_links(bed: Bed, seconds: float = SECONDS) -> dict[str, tuple[float, 
     names = list(bed.hosts)
     addresses = {bed.address_of(name): name for name in names}
     num_connections = 2 * len(names)
-    with socket.create_server((bed.address, 0), backlog=num_connections) as server:
+    with bed.inside():
+        server = socket.create_server((bed.address, 0), backlog=num_connections)
+    with server:
         server.settimeout(probe.PATIENCE_S + 2 * (seconds + probe.WARM_UP_S))
         port = str(server.getsockname()[1])
         words = {

@@ -4,10 +4,8 @@
         program = bed.run("slow", [sys.executable, "agent.py", bed.address])
 
 Each testbed has a slot number, which appears in the name of everything it creates. A socket
-reserves
-the slot until both the owner and its watcher have exited. Several testbeds can therefore run at
-once,
-and leftovers of a dead owner can be recognised.
+reserves the slot until both the owner and its watcher have exited. Several testbeds can therefore
+run at once, and leftovers of a dead owner can be recognised.
 """
 
 from __future__ import annotations
@@ -18,10 +16,10 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import IO, Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from typing import IO, Any, TypeVar
 
 from benchmarks.testbed import leftovers
 from benchmarks.testbed.figures import SECONDS, TOLERANCE, Figure, check
@@ -43,20 +41,31 @@ from benchmarks.testbed.shares import GroupShare, Share, group_parents, make_sha
 from coterie.machine.throttle import can_throttle
 
 Target = int | IO[Any] | None
+SomeBed = TypeVar("SomeBed", bound="Bed")
+QUEUE_S = 0.2
 
 
 @dataclass(frozen=True)
 class Host:
     """A host's cores, its link rate in each direction, and its memory. None means no limit.
 
-    >>> Host("slow", cores=0.25, mbit=10)
-    Host(name='slow', cores=0.25, mbit=10, memory_bytes=None)
+    The other fields need an isolated testbed, and apply in each direction. A packet takes `delay_s`
+    and up to `jitter_s` more, and is lost with the probability `loss`. It is dropped if it would
+    wait longer than `queue_s` for the link.
+
+    >>> Host("slow", cores=0.25, mbit=10).needs_isolation, Host("far", delay_s=0.01).needs_isolation
+    (False, True)
     """
 
     name: str
     cores: float | None = None
     mbit: float | None = None
     memory_bytes: int | None = None
+    delay_s: float = 0.0
+    jitter_s: float = 0.0
+    loss: float = 0.0
+    queue_s: float = QUEUE_S
+    behind_nat: bool = False
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", self.name):
@@ -66,14 +75,19 @@ class Host:
         for what, value in (("cores", self.cores), ("mbit", self.mbit)):
             if value is not None and not 0 < value < math.inf:
                 raise BedError(f"{what} must be above 0, but is {value}. Use None for no limit.")
+        if not (min(self.delay_s, self.jitter_s, self.queue_s) >= 0 and 0 <= self.loss <= 1):
+            raise BedError(f"{self} is invalid. Use times of at least 0, and a loss from 0 to 1.")
+
+    @property
+    def needs_isolation(self) -> bool:
+        return self != Host(self.name, self.cores, self.mbit, self.memory_bytes)
 
 
 class Bed:
     """A running testbed, created by `testbed`.
 
     Hosts reach the owning process at `address`. Methods raise KeyError for an unknown host, and
-    BedError
-    for anything that the machine does not support.
+    BedError for anything that the machine does not support.
     """
 
     def __init__(self, name: str, hosts: Sequence[Host], links: Links, enforced: bool) -> None:
@@ -107,6 +121,10 @@ class Bed:
     def address_of(self, host: str) -> str:
         return address(self.links.subnet, list(self.hosts).index(self.hosts[host].name))
 
+    def inside(self) -> AbstractContextManager[None]:
+        """Put the sockets and processes that the block creates on the network of `address`."""
+        return nullcontext()
+
     def run(
         self,
         host: str,
@@ -121,34 +139,26 @@ class Bed:
         By default it gets one OpenMP thread, and Gloo uses the host's link. It is killed with the
         testbed.
         """
-        share = self._shares[host]
-        known = {
-            "OMP_NUM_THREADS": "1",
-            "GLOO_SOCKET_IFNAME": self.links.device,
-            "RES_OPTIONS": "timeout:1 attempts:1",  # torch queries name servers, and there is none
-            leftovers.MARK: self.name,
-        }
         program = subprocess.Popen(
-            [*share.enter(), *self._memory_prefixes.get(host, ()), *self.links.enter(host), *argv],
-            env={**os.environ, **known, **share.environment(), **(env or {})},
+            [*self._enter(host), *argv],
+            env={**self._environment(host), **(env or {})},
             stdin=stdin,
             stdout=stdout,
             stderr=stderr,
             text=True,
             start_new_session=True,
         )
-        share.started(program.pid)
+        self._shares[host].started(program.pid)
         self._running.append(program)
         return program
 
     def change(self, host: str, *, mbit: float | None = None, cores: float | None = None) -> None:
         """Change a host's link rate or cores, including for running programs."""
         old = self.hosts[host]
-        new = Host(
-            host,
-            old.cores if cores is None else cores,
-            old.mbit if mbit is None else mbit,
-            old.memory_bytes,
+        new = replace(
+            old,
+            cores=old.cores if cores is None else cores,
+            mbit=old.mbit if mbit is None else mbit,
         )
         if mbit is not None:
             self.links.shape(host, mbit)
@@ -188,9 +198,22 @@ class Bed:
         """Measure links and cores, and raise BedOff if one deviates by more than `tolerance`."""
         return check(self, tolerance, seconds)
 
-    def await_end(self, timeout_s: float = leftovers.PATIENCE_S) -> None:
+    def await_end(self) -> None:
         for program in self._running:
-            program.wait(timeout_s)
+            program.wait(leftovers.PATIENCE_S)
+
+    def _enter(self, host: str) -> list[str]:
+        share, memory = self._shares[host], self._memory_prefixes.get(host, ())
+        return [*share.enter(), *memory, *self.links.enter(host)]
+
+    def _environment(self, host: str) -> dict[str, str]:
+        known = {
+            "OMP_NUM_THREADS": "1",
+            "GLOO_SOCKET_IFNAME": self.links.device,
+            "RES_OPTIONS": "timeout:1 attempts:1",  # torch queries name servers, and there is none
+            leftovers.MARK: self.name,
+        }
+        return {**os.environ, **known, **self._shares[host].environment()}
 
     def _switch(self, host: str, state: str) -> None:
         self.links.switch(self.hosts[host].name, state)
@@ -201,19 +224,35 @@ def testbed(hosts: Sequence[Host]) -> Iterator[Bed]:
     """Create a testbed, and remove it however the block ends.
 
     Without root, hosts are loopback addresses, and `Bed.reservations` lists the limits that do not
-    apply.
-    Raises BedError if it cannot be built, and JobError if the machine has too few cores.
+    apply. Raises BedError if it cannot be built, and JobError if the machine has too few cores.
     """
+    check_names(hosts)
+    if any(host.needs_isolation for host in hosts):
+        raise BedError("This testbed has no delay, jitter, loss, queue or NAT. Use `isolated_bed`.")
+    names, why = [host.name for host in hosts], why_unshaped()
+
+    def create(name: str, enforced: bool) -> Bed:
+        links: Links = LoopbackLinks(name, why) if why else NamespaceLinks(name, names)
+        return Bed(name, hosts, links, enforced)
+
+    with running(create, shaped=why is None) as bed:
+        yield bed
+
+
+def check_names(hosts: Sequence[Host]) -> None:
     names = [host.name for host in hosts]
     if not 0 < len(set(names)) == len(names) <= MAX_HOSTS:
         raise BedError(f"A testbed needs 1 to {MAX_HOSTS} hosts with different names, not {names}.")
+
+
+@contextmanager
+def running(create: Callable[[str, bool], SomeBed], shaped: bool) -> Iterator[SomeBed]:
+    """Reserve a slot, build the testbed that `create` returns for it, and remove it afterwards."""
     sweep()
-    why = why_unshaped()
-    slot, name = claim(shaped=why is None)
+    slot, name = claim(shaped)
     with slot:
         watcher = _Watcher(name, slot)
-        links: Links = LoopbackLinks(name, why) if why else NamespaceLinks(name, names)
-        bed = Bed(name, hosts, links, enforced=can_throttle())
+        bed = create(name, can_throttle())
         try:
             bed.build()
             yield bed

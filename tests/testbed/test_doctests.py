@@ -6,9 +6,9 @@ from types import ModuleType
 import pytest
 
 from benchmarks.testbed import __main__ as command
-from benchmarks.testbed import figures, hosts, leftovers, links, shares
+from benchmarks.testbed import figures, hosts, leftovers, links, shares, switch
 
 
-@pytest.mark.parametrize("module", [command, hosts, leftovers, links, figures, shares])
+@pytest.mark.parametrize("module", [command, hosts, leftovers, links, figures, shares, switch])
 def test_examples_hold(module: ModuleType) -> None:
     assert doctest.testmod(module).failed == 0
