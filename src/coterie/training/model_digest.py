@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.machine.torch_internals import uncompiled
+from coterie.training.checksums import digest_of
 from coterie.training.serialization import bytes_of
 
 MAX_OBJECTS = 200_000  # A model may refer to a whole dataset.
@@ -30,7 +31,7 @@ def model_digest(model: nn.Module) -> int | None:
     >>> model_digest(model) == before
     False
     """
-    digest = 0
+    digest, tensors = 0, list[Tensor]()
     for num_seen, value in enumerate(_reachable(model)):
         if num_seen == MAX_OBJECTS or _is_opaque(value):
             return None
@@ -38,9 +39,11 @@ def model_digest(model: nn.Module) -> int | None:
             digest = zlib.crc32(f"{value!r},".encode(), digest)
         elif isinstance(value, np.ndarray):
             digest = zlib.crc32(value.tobytes(), digest)
-        elif isinstance(value, Tensor) and value.numel():
+        elif isinstance(value, Tensor) and type(value) in (Tensor, nn.Parameter):
+            tensors.append(value)
+        elif isinstance(value, Tensor) and value.numel():  # It may be expanded when it is read.
             digest = zlib.crc32(bytes_of(value), digest)
-    return digest
+    return digest_of(tensors, more=digest.to_bytes(4, "big"))
 
 
 def _is_opaque(value: object) -> bool:

@@ -1,0 +1,78 @@
+"""Copies tensors between main memory and a GPU without waiting for the GPU.
+
+Each copy goes through a new pinned buffer, which nothing else can change, and which PyTorch does
+not reuse before the copy has ended. Copies run on the current stream, so they are ordered with the
+kernels that produce and use their values. Devices other than CUDA's get blocking copies.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+# PyTorch keeps pinned memory for reuse, and a wait costs little next to a copy of this size.
+MAX_PINNED_BYTES = 64 << 20
+
+
+class HostCopy(NamedTuple):
+    """A contiguous tensor in main memory, which must not be used before `wait` has returned."""
+
+    buffer: Tensor
+    done: torch.Event | None = None
+
+    def wait(self) -> Tensor:
+        """Return the buffer once it holds the values. Any thread may call this."""
+        if self.done is not None and not self.done.query():
+            self.done.synchronize()
+        return self.buffer
+
+
+def start_copy_to_host(tensor: Tensor) -> HostCopy:
+    """Start copying a tensor to main memory. A contiguous tensor on the CPU is not copied.
+
+    >>> start_copy_to_host(torch.ones(2)).wait()
+    tensor([1., 1.])
+    """
+    if (buffer := _pinned_like(tensor, tensor.device)) is None:
+        return HostCopy(tensor.cpu().contiguous())
+    buffer.copy_(tensor, non_blocking=True)
+    done = torch.Event(tensor.device)
+    done.record(torch.accelerator.current_stream(tensor.device))
+    return HostCopy(buffer, done)
+
+
+def to_device(tensor: Tensor, device: str | torch.device) -> Tensor:
+    """Return a tensor on a device. The caller may change the original at once."""
+    device = torch.device(device)
+    if (staged := _staged(tensor, device)) is None:
+        return tensor.to(device)
+    return staged.to(device, non_blocking=True)
+
+
+def copy_from_host(target: Tensor, values: Tensor) -> None:
+    """Copy values from main memory into a tensor. The caller may change them at once."""
+    staged = _staged(values, target.device)
+    target.detach().copy_(values if staged is None else staged, non_blocking=staged is not None)
+
+
+def _staged(tensor: Tensor, device: torch.device) -> Tensor | None:
+    if device.type != "cuda" or not tensor.is_cpu or type(tensor) is not Tensor:
+        return None
+    buffer = _pinned_like(tensor, device, torch.preserve_format)
+    return None if buffer is None else buffer.copy_(tensor)
+
+
+def _pinned_like(
+    tensor: Tensor, device: torch.device, strides: torch.memory_format = torch.contiguous_format
+) -> Tensor | None:
+    """Return a pinned buffer for a copy to or from a device, or None if the copy has to block."""
+    if device.type != "cuda" or tensor.layout != torch.strided or tensor.requires_grad:
+        return None
+    if tensor.is_nested or tensor.is_quantized or not 0 < tensor.nbytes <= MAX_PINNED_BYTES:
+        return None
+    try:
+        return torch.empty_like(tensor, device="cpu", pin_memory=True, memory_format=strides)
+    except RuntimeError:  # The system limits pinned memory, as WSL does.
+        return None
