@@ -34,6 +34,7 @@ os.environ["HF_ASSETS_CACHE"] = tempfile.mkdtemp(prefix="coterie-cache-")
 atexit.register(shutil.rmtree, os.environ["HF_ASSETS_CACHE"], ignore_errors=True)
 # Only the hosts of tests/support/private_network.py may send discovery packets. All other child
 # processes inherit the variable, and this process cannot even import the library.
+os.environ["XDG_CONFIG_HOME"] = os.path.join(os.environ["HF_ASSETS_CACHE"], "config")
 os.environ["COTERIE_DISCOVERY"] = "off"
 sys.modules["zeroconf"] = None
 # A shell starts background jobs with SIGINT ignored, which tests of Ctrl-C would inherit.

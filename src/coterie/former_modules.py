@@ -12,6 +12,7 @@ from types import ModuleType
 
 # The modules and packages that have moved from one package to another and kept their names.
 MOVED = {
+    ("transport.control", "transport.connection"): "handshake probe shutdown tcp",
     ("agents", "scripts"): "adapters ranks relaunch user_loop",
     ("agents.adapters", "machine"): "import_hooks",
     ("cli", "cli.deployment"): (

@@ -285,11 +285,3 @@ def test_resources_can_be_compared() -> None:
 def test_torch_is_not_imported() -> None:
     code = "import sys, coterie.machine.resources; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], env=os.environ).returncode == 0
-
-
-def test_a_machine_has_an_id_with_and_without_a_boot_id(tmp_path: Path) -> None:
-    assert resources.machine_id(tmp_path) == resources.machine_id(tmp_path) != ""
-    boot = tmp_path / "proc/sys/kernel/random/boot_id"
-    boot.parent.mkdir(parents=True)
-    boot.write_text("0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f0\n")
-    assert resources.machine_id(tmp_path) == "0f1e2d3c"

@@ -23,14 +23,13 @@ from coterie.federation.messages import (
 from coterie.federation.terms import Terms
 from coterie.machine.addresses import doctor_advice
 from coterie.runs.log.event_text import format_duration, printable
+from coterie.transport.connection.handshake import Handshake
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
 from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
 from coterie.transport.control.guest_channel import GuestClient, Oversized
-from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import JoinKey
 
 POLL_S = 0.5
-PATIENCE_S = 3600.0  # how long to wait for a lost federation to be resumed
 
 
 class OutOfReach(JoinError):
@@ -44,6 +43,7 @@ class FederationConnection:
         self.run_id = hashlib.sha256(key.server_public).hexdigest()[:6]
         self._endpoint, self._say = endpoint, say
         self._client = GuestClient(endpoint, key, messages.max_message_bytes(0))
+        self._client.locator.tell = lambda text: None  # `_on_handshake` reports an outage.
         self._greeting: FederationMessage = AskTerms()
         self._is_connected = self._was_connected = False
 
@@ -82,12 +82,14 @@ class FederationConnection:
         the wait has no time limit and continues even after the run has ended.
         """
         absent_s = 0.0
-        while absent_s < (PATIENCE_S if self._was_connected else CONNECT_TIMEOUT_S):
+        while self._was_connected or absent_s < CONNECT_TIMEOUT_S:
             received = self._client.receive(POLL_S)
             if received is None and while_waiting:
                 while_waiting(self._is_connected)
             elif received is None:
-                absent_s = 0.0 if self._is_connected else absent_s + POLL_S
+                absent_s += POLL_S
+                if self._client.locator.is_gone:
+                    raise OutOfReach(self._client.locator.why_gone)
             elif isinstance(received, Handshake):
                 self._on_handshake(received)
             elif isinstance(received, Oversized):

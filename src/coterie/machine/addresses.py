@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import shlex
 import socket
@@ -10,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from ipaddress import IPv6Address, ip_address
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coterie.errors import JobError, JoinError
 
@@ -179,6 +180,21 @@ def local_address(peer: tuple[str, int] = UNUSED_ADDRESS) -> str:
     '127.0.0.1'
     """
     return route_to(*peer).local_host
+
+
+def is_own_address(address: tuple[Any, ...]) -> bool:
+    """Check whether this machine still has the IP address that `getsockname` has returned.
+
+    >>> is_own_address(("127.0.0.1", 7000))
+    True
+    """
+    host, _, *scope = address
+    try:
+        with socket.socket(socket.AF_INET6 if scope else socket.AF_INET, socket.SOCK_DGRAM) as test:
+            test.bind((host, 0, *scope))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def address_towards(endpoint: str) -> str:

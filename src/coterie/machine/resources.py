@@ -13,7 +13,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import uuid
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -110,13 +109,6 @@ def read_resources(root: Path = ROOT) -> MachineResources:
         memory_available_bytes=memory_available_bytes(root),
         gpus=gpus(),
     )
-
-
-def machine_id(root: Path = ROOT) -> str:
-    """Return eight characters that identify this machine until it reboots."""
-    with suppress(OSError):
-        return (root / "proc/sys/kernel/random/boot_id").read_text()[:8]
-    return f"{uuid.getnode():012x}"[-8:]
 
 
 def granted_cores(root: Path = ROOT) -> float:

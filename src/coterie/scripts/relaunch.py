@@ -28,7 +28,7 @@ class JoinCommand:
 
     def __init__(self, arguments: Sequence[str], key: Path | JoinKey) -> None:
         self._words = [sys.executable, "-P", "-m", "coterie.cli", "join", *arguments]
-        self._environment, self._folder = {**os.environ, **identity_environment()}, Path.cwd()
+        self._environment, self._folder = dict(os.environ), Path.cwd()
         if isinstance(key, Path):
             self._words += ["--key", str(key)]
         else:
@@ -40,7 +40,7 @@ class JoinCommand:
         for number, saved in self._outputs.items():
             os.dup2(saved, number)
         os.chdir(self._folder)
-        os.execve(sys.executable, self._words, self._environment)
+        os.execve(sys.executable, self._words, self._environment | identity_environment())
 
 
 def exit_for_relaunch() -> NoReturn:

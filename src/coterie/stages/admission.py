@@ -8,18 +8,18 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from coterie.transport.connection.channels import CALLS
+from coterie.transport.connection.silence import PING_S
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
-from coterie.transport.control.port_forwarder import LOOPBACK
-from coterie.transport.data.calls import PING_MS, PING_TIMEOUT_MS
 from coterie.transport.fetch.broker import FetchBroker
 
 POLL_S = 1.0
 # A restarted machine may be back before the pings have found its earlier connection dead.
-NAME_WAIT_S = (2 * PING_MS + PING_TIMEOUT_MS) / 1000
+NAME_WAIT_S = 2 * PING_S + CALLS.unresponsive_s
 
 
 class ReplicaAdmission:
@@ -39,7 +39,7 @@ class ReplicaAdmission:
         self.broker = FetchBroker(self._control.port_forwarder, keys, admission)
         self._control.port_forwarder.forward_to_server(call_address)
         self.endpoint = self._control.endpoint
-        self.local_fetch_endpoint = f"{LOOPBACK}:{self._control.port_forwarder.fetch_port}"
+        self.local_fetch_endpoint = self.broker.address
         self._waiting: dict[bytes, tuple[str, float]] = {}  # name and deadline, by identity
         self._welcome, self._is_taken = welcome, is_taken
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()

@@ -7,8 +7,9 @@ from dataclasses import asdict
 import torch
 
 from coterie.machine.device_speed import measure_speed
+from coterie.machine.identity import machine_id
 from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.resources import granted_cores, machine_id, memory_group_id
+from coterie.machine.resources import granted_cores, memory_group_id
 from coterie.machine.torch_device import (
     device_free_bytes,
     device_id,

@@ -27,9 +27,9 @@ KEYS = CoordinatorKeys.make()
 def test_without_a_time_limit_there_is_no_guest_key(tmp_path: Path) -> None:
     admission = Admission.for_run(KEYS.join_key, tmp_path, None, is_new_run=True)
     assert [path.name for path in tmp_path.iterdir()] == [OWN_KEY_FILE]
-    assert admission.callback("*", KEYS.join_key.agent_public)
-    assert not admission.callback("*", CoordinatorKeys.make().join_key.agent_public)
-    assert not admission.callback("*", b"")
+    assert admission.is_known(KEYS.join_key.agent_public)
+    assert not admission.is_known(CoordinatorKeys.make().join_key.agent_public)
+    assert not admission.is_known(b"")
 
 
 def test_a_guest_key_is_for_the_same_coordinator_and_private(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_a_guest_key_is_for_the_same_coordinator_and_private(tmp_path: Path) -> 
     guest = JoinKey.read(tmp_path / GUEST_KEY_FILE)
     assert guest.server_public == KEYS.join_key.server_public
     assert guest.agent_secret != KEYS.join_key.agent_secret
-    assert admission.callback("*", guest.agent_public)
+    assert admission.is_known(guest.agent_public)
     for name in (GUEST_KEY_FILE, ADMITTED_FILE):
         assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o600
 
@@ -81,7 +81,7 @@ def test_names_of_the_run_s_own_processes_need_its_own_key(name: str, tmp_path: 
         KEYS.join_key, tmp_path, None, is_new_run=True, own_names=("agent-0",)
     )
     own = JoinKey.read(tmp_path / OWN_KEY_FILE).agent_public
-    assert admission.callback("*", own)
+    assert admission.is_known(own)
     assert admission.name_refusal(name, own) == ""
     refusal = admission.name_refusal(name, KEYS.join_key.agent_public)
     assert "with --name" in refusal

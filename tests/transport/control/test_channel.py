@@ -20,10 +20,11 @@ import zmq.utils.monitor
 
 import coterie
 from coterie.errors import JobError, JoinError, TrainingError
-from coterie.transport.control import channel, handshake
+from coterie.transport.connection import dialer, handshake, locator, sockets
+from coterie.transport.connection.channels import CONTROL
+from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import (
-    MAX_UNSENT_BYTES,
     ControlClient,
     ControlServer,
     Inbox,
@@ -53,7 +54,7 @@ Dial = Callable[..., ControlClient]
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frequent heartbeats, and no lingering."""
     monkeypatch.setattr(channel, "HEARTBEAT_S", 0.01)
-    monkeypatch.setattr(channel, "LINGER_MS", 0)
+    monkeypatch.setattr(sockets, "LINGER_MS", 0)
 
 
 @pytest.fixture
@@ -111,7 +112,8 @@ def receive(wakeup: socket.socket) -> Receive:
                 server.wait(DEADLINE_S, wakeup)
                 received = server.receive()
             assert received is not None, f"only {received_messages} within {DEADLINE_S} s"
-            if isinstance(received[1], kind) and (kind is Heartbeat or received[1] != Heartbeat()):
+            is_heartbeat = isinstance(received[1], Heartbeat)
+            if isinstance(received[1], kind) and (kind is Heartbeat or not is_heartbeat):
                 received_messages.append(received)
         return received_messages
 
@@ -255,7 +257,8 @@ def test_heartbeats_are_sent_automatically(
     server: ControlServer, dial: Dial, receive: Receive, quick: None
 ) -> None:
     dial(server.endpoint)
-    assert receive(server, 3, Heartbeat) == [(b"ann", Heartbeat())] * 3
+    beats = receive(server, 3, Heartbeat)
+    assert [(identity, beat.num_connections) for identity, beat in beats] == [(b"ann", 1)] * 3
 
 
 def test_closing_a_client_delivers_queued_messages(
@@ -359,6 +362,11 @@ def test_a_huge_message_is_not_received(
 # -- keys and protocols -----------------------------------------------------------------------
 
 
+def assert_only_heartbeat(server, identity):
+    if received := server.receive():
+        assert (received[0], type(received[1])) == (identity, Heartbeat)
+
+
 def assert_given_up(client: ControlClient, why: str) -> None:
     stop = client.inbox.get(DEADLINE_S)
     assert isinstance(stop, Stop)
@@ -391,13 +399,13 @@ def test_a_wrong_key_is_refused_with_a_reason(
     member = dial(server.endpoint)
     member.send(Goodbye())
     assert receive(server, 1) == [(b"ann", Goodbye())]
-    assert server.receive() in (None, (b"ann", Heartbeat()))
+    assert_only_heartbeat(server, b"ann")
 
 
 def test_a_refused_client_closes_without_lingering(
     server: ControlServer, quick: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channel, "LINGER_MS", int(10_000 * DEADLINE_S))
+    monkeypatch.setattr(sockets, "LINGER_MS", int(10_000 * DEADLINE_S))
     intruder = ControlClient(server.endpoint, OTHER.join_key, "intruder")
     assert_given_up(intruder, "Another run or another program")
     leaving = threading.Thread(target=intruder.close, daemon=True)
@@ -420,7 +428,7 @@ def test_an_expired_guest_key_admits_only_earlier_guests(
         late.send(RunFailed(reason="hello"))
         until_s = time.monotonic() + DEADLINE_S
         while (stop := late.inbox.get(0.01)) is None and time.monotonic() < until_s:
-            assert server.receive() in (None, (b"early", Heartbeat()))
+            assert_only_heartbeat(server, b"early")
         assert isinstance(stop, Stop)
         again = [dial(server.endpoint, guest, name="early"), dial(server.endpoint, name="own")]
         for client in again:
@@ -491,7 +499,7 @@ def test_a_connected_coordinator_may_answer_late(
 
 
 def test_a_wrong_key_is_noticed_within_two_seconds() -> None:
-    assert handshake.MAX_FAILURES * channel.RECONNECT_MS < 2000
+    assert handshake.MAX_FAILURES * dialer.RECONNECT_MS < 2000
 
 
 @pytest.mark.parametrize("kind", [zmq.DEALER, zmq.REQ, zmq.ROUTER])
@@ -548,12 +556,12 @@ def test_an_invalid_message_from_the_coordinator_ends_the_connection(dial: Dial)
         assert_given_up(client, "A message is invalid")
 
 
-def test_a_silent_coordinator_is_given_up(
+def test_a_port_that_keeps_refusing_is_given_up(
     dial: Dial, quick: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channel, "COORDINATOR_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(locator, "REFUSED_S", 0.05)
     endpoint = free_port()
-    assert_given_up(dial(endpoint), f"no message from the coordinator at {endpoint}")
+    assert_given_up(dial(endpoint), f"The run at {endpoint} has ended")
 
 
 def test_heartbeats_of_the_coordinator_stay_out_of_the_inbox(
@@ -692,4 +700,4 @@ def test_the_kernel_queues_little_in_front_of_a_report(server, dial):
     (own,) = (c for c in psutil.Process().net_connections() if c.raddr and c.raddr.port == port)
     with socket.socket(fileno=os.dup(own.fd)) as connection:
         limit_bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
-    assert limit_bytes == MAX_UNSENT_BYTES
+    assert limit_bytes == CONTROL.max_unsent_bytes

@@ -59,7 +59,7 @@ def test_a_federation_is_recognised() -> None:
 
 
 def test_a_release_that_refuses_the_request_is_older(monkeypatch) -> None:
-    monkeypatch.setattr(channel, "encode_response", lambda _: encode_refusal("invalid")[0])
+    monkeypatch.setattr(channel.ProbeResponse, "encode", lambda _: encode_refusal("invalid")[0])
     report = diagnose(channel.ControlServer("127.0.0.1:0", KEYS), KEYS.join_key)
     assert "an older version" in report.fault.problem
 

@@ -2,7 +2,7 @@ from contextlib import closing
 
 import zmq
 
-from coterie.transport.control import guest_channel
+from coterie.transport.control import guest_channel, port_forwarder, run_port
 from coterie.transport.control.guest_channel import CHUNK_BYTES, ChunkJoiner, Oversized, chunks_of
 from coterie.transport.control.keys import CoordinatorKeys
 
@@ -23,7 +23,8 @@ def test_a_message_that_is_too_long_is_reported_once():
 
 
 def test_a_message_without_end_is_cut_off_and_many_that_end_are_not(monkeypatch):
-    monkeypatch.setattr(guest_channel, "MAX_UNREAD_BYTES", 4 * CHUNK_BYTES)
+    monkeypatch.setattr(run_port, "MAX_UNREAD_BYTES", 4 * CHUNK_BYTES)
+    monkeypatch.setattr(port_forwarder, "STALL_TIMEOUT_S", 0.5)
     keys = CoordinatorKeys.make()
     key, names = keys.join_key, {keys.join_key.agent_public: "ann"}
     server = guest_channel.GuestServer("127.0.0.1:0", keys.server_secret, names, len(MESSAGE))
@@ -36,6 +37,10 @@ def test_a_message_without_end_is_cut_off_and_many_that_end_are_not(monkeypatch)
                 guest.send(FIRST)
                 assert server.receive(60).guest == "ann"
             assert not disconnections.poll(0)
-            guest.send_multipart([FIRST] * 9)
-            assert disconnections.poll(60_000)
+            guest.send_multipart([FIRST] * 40)
+            for _ in range(6000):
+                assert server.receive(0.01) is None
+                if disconnections.poll(0):
+                    break
+            assert disconnections.poll(0)
             guest.disable_monitor()

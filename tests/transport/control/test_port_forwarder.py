@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import socket
 import struct
 import threading
@@ -16,12 +17,12 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from coterie.errors import Aborted, JobError
+from coterie.transport.connection import socks
 from coterie.transport.control import port_forwarder
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import (
     LOOPBACK,
-    MAX_IDENTITY_BYTES,
     PortForwarder,
     open_listen_socket,
 )
@@ -30,9 +31,9 @@ from coterie.transport.data.relay_chunks import CHUNK_BYTES
 
 DEADLINE_S = 20.0  # bounds a test that hangs; none waits for it otherwise
 KEYS, OTHER = CoordinatorKeys.make(), CoordinatorKeys.make()
-CONTROL, SERVER = (
-    b"\xff" + length.to_bytes(8, "big") + b"\x7f" for length in (17, MAX_IDENTITY_BYTES + 1)
-)
+CONTROL = b"\xff" + (256).to_bytes(8, "big") + b"\x7f"  # The length of the identity is irrelevant.
+SERVER = b"\x05\x01\x00" + b"\x05\x01\x00\x03\x05relay\x00\x01"
+GRANTED = b"\x05\x00" + socks.GRANTED
 MUCH_BYTES = 64 << 20  # more than the kernel buffers
 
 
@@ -70,7 +71,10 @@ class Targets:
         line = self.dial(kind)
         far = self._keep(self.ends[kind].accept()[0])
         far.settimeout(DEADLINE_S)
-        assert receive(far, len(kind)) == kind
+        if kind == SERVER:
+            assert receive(line, len(GRANTED)) == GRANTED
+        else:
+            assert receive(far, len(kind)) == kind
         return line, far
 
     def assert_empty(self) -> None:
@@ -137,19 +141,20 @@ def test_a_signature_may_arrive_byte_by_byte(targets: Targets) -> None:
         line.sendall(bytes([byte]))
     far, _ = targets.ends[SERVER].accept()
     with far:
-        assert receive(far, len(SERVER)) == SERVER
+        assert receive(line, len(GRANTED)) == GRANTED
 
 
 def test_a_connection_waits_for_a_target_that_starts_later(targets: Targets) -> None:
     targets.forwarder.forward_to_server("")
     line = targets.dial(SERVER + b"hello")
+    assert receive(line, 2) == GRANTED[:2]
     line.settimeout(0.15)
     with pytest.raises(TimeoutError):
         line.recv(1)
     targets.set_server()
     far, _ = targets.ends[SERVER].accept()
     with far:
-        assert receive(far, len(SERVER) + 5) == SERVER + b"hello"
+        assert receive(far, 5) == b"hello"
 
 
 def test_a_connection_without_a_target_is_closed(
@@ -157,7 +162,35 @@ def test_a_connection_without_a_target_is_closed(
 ) -> None:
     monkeypatch.setattr(port_forwarder, "TARGET_TIMEOUT_S", 0.05)
     targets.forwarder.forward_to_server("")
-    assert is_hung_up(targets.dial(SERVER))
+    assert receive(targets.dial(SERVER), 3) == GRANTED[:2]
+
+
+@pytest.mark.parametrize("target", [b"\x03\x08/control", b"\x03\x05other", b"\x01\x7f\0\0\1"])
+def test_the_port_is_no_proxy_for_anything_but_the_services(targets, target):
+    line = targets.dial(SERVER[:6] + target + targets.port(CONTROL).to_bytes(2))
+    assert receive(line, 2) == GRANTED[:2]
+    assert is_hung_up(line)
+    targets.assert_empty()
+
+
+def test_a_client_waits_until_its_messages_were_read(targets):
+    listener = open_listen_socket(f"{LOOPBACK}:0")
+    targets.forwarder = PortForwarder(listener, targets.port(CONTROL), max_unread_bytes=2)
+    with contextlib.closing(targets.forwarder):
+        line, far = targets.connect()
+        line.sendall(b"one")
+        assert receive(far, 3) == b"one"
+        line.sendall(b"two")
+        targets.forwarder.mark_drained()
+        assert not select.select([far], [], [], 0.1)[0]
+        targets.forwarder.mark_read(far.getpeername()[1])
+        targets.forwarder.mark_drained()
+        assert receive(far, 3) == b"two"
+
+
+@pytest.mark.parametrize("address", ["", "h", "h:1", "h:99999999#k", ":#", "h:x#k", "#:1#"])
+def test_invalid_server_addresses_have_port_zero(address):
+    assert port_forwarder.server_port(address) == 0
 
 
 # -- other clients ------------------------------------------------------------------------------
@@ -165,7 +198,7 @@ def test_a_connection_without_a_target_is_closed(
 
 @pytest.mark.parametrize(
     "data",
-    [b"GET / HTTP/1.1\r\n\r\n", b"\x05\x01\x00", b"\x16\x03\x01", b"\0", CONTROL[:9] + b"\0"],
+    [b"GET / HTTP/1.1\r\n\r\n", b"\x05\x01\x02", b"\x16\x03\x01", b"\0", CONTROL[:9] + b"\0"],
     ids=["http", "socks", "tls", "nothing", "half"],
 )
 def test_other_protocols_are_disconnected_at_once(targets: Targets, data: bytes) -> None:

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from coterie.errors import JoinError
+from coterie.transport.connection import locator
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
-from coterie.transport.data import calls
 from coterie.transport.data.calls import CallAnswerer, CallLost, CallServer
 
 KEY = CoordinatorKeys.make().join_key
@@ -158,12 +158,12 @@ def test_who_answers_ends_with_the_server():
 
 
 def test_who_answers_gives_up_a_server_that_is_gone(monkeypatch):
-    monkeypatch.setattr(calls, "SERVER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(locator, "REFUSED_S", 0.1)
 
     async def play(caller):
         address = caller.server.address
         await caller.server.close()
-        with pytest.raises(JoinError, match=r"No server has responded at .* for 0 s"):
+        with pytest.raises(JoinError, match=r"has ended or was killed"):
             await CallAnswerer(address, KEY, "ann").run(never)
 
     with_caller(play)

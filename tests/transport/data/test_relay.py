@@ -29,7 +29,6 @@ from coterie.errors import Aborted, JoinError, TrainingError
 from coterie.transport.control.channel import ControlClient, ControlServer, Inbox
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Heartbeat, Membership
-from coterie.transport.control.port_forwarder import padded_identity
 from coterie.transport.data import relay
 from coterie.transport.data.relay import RelayServer, ServerTransport
 from coterie.transport.data.relay_chunks import (
@@ -87,7 +86,7 @@ class Network:
         self._stack.callback(end.close)
         endpoint, server_public = relay.split_address(self.server.address)
         end.linger, end.rcvtimeo = 0, int(1000 * DEADLINE_S)
-        end.identity, end.curve_serverkey = padded_identity(name.decode()), server_public
+        end.identity, end.curve_serverkey = name, server_public
         end.curve_publickey, end.curve_secretkey = (
             KEYS.join_key.agent_public,
             KEYS.join_key.agent_secret,
@@ -625,7 +624,7 @@ def run_server() -> None:
     while not done.is_set():
         server.wait(DEADLINE_S, wakeup)
         while (received := server.receive()) is not None:
-            if received[1] == Heartbeat():
+            if isinstance(received[1], Heartbeat):
                 beats.append(time.monotonic())
     gaps = [after - before for before, after in pairwise(beats)]
     print(

@@ -18,10 +18,12 @@ from coterie.runs.checkpoints.file_data import Parts, SeekableData, copy_to_disk
 from coterie.runs.checkpoints.pieces import piece_spans
 from coterie.runs.checkpoints.staged_files import StagedFile, stage
 from coterie.transport.control import file_offers
-from coterie.transport.control.channel import COORDINATOR_TIMEOUT_S, ControlClient
+from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.file_offers import FileOffer, OfferClosed, PieceRequest
 from coterie.transport.control.messages import CHUNK_BYTES, RunFailed, StateChunk, Stop
+
+REQUEST_TIMEOUT_S = 120.0  # An agent that leaves waits this long for the next request of a piece.
 
 PIECES_PER_MESSAGE = 128  # A slow link must be able to send heartbeats between two messages.
 
@@ -138,7 +140,7 @@ class FileSender:
         """Wait until all offers are closed, or until the coordinator has stopped requesting."""
         with self._changed:
             while self._offered and not self._is_closed:
-                if not self._changed.wait(COORDINATOR_TIMEOUT_S):
+                if not self._changed.wait(REQUEST_TIMEOUT_S):
                     return
 
     def close(self) -> None:

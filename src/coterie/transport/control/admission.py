@@ -46,8 +46,8 @@ class Admission:
     own_key: bytes | None = None  # for the run's own processes, which may use any name
     own_names: frozenset[str] = frozenset()  # names that other agents may not use
 
-    def callback(self, domain: str, key: bytes) -> bool:
-        """Tell pyzmq's authenticator whether a client's public key, in Z85, is known."""
+    def is_known(self, key: bytes) -> bool:
+        """Check whether a client's public key, in Z85, is known."""
         return key in self.join_keys or key in filter(None, (self.guest_key, self.own_key))
 
     def refusal(self, identity: bytes, key: bytes, now_s: float) -> str:

@@ -1,8 +1,8 @@
 """The control channel between agents and the coordinator: ZeroMQ on one port, secured by CURVE.
 
-Agents connect, and reconnect automatically. Each agent has a thread that sends heartbeats while the
-main thread computes. That thread also fills an inbox, whose urgent messages interrupt collective
-operations.
+Agents connect, and reconnect for as long as the run may exist. Each agent has a thread that sends
+heartbeats while the main thread computes. That thread also fills an inbox, whose urgent messages
+interrupt collective operations.
 """
 
 from __future__ import annotations
@@ -19,23 +19,31 @@ from contextlib import suppress
 from typing import Any
 
 import zmq
-from zmq.auth.thread import ThreadAuthenticator
+from pydantic import ValidationError
 
+import coterie
 from coterie.errors import JoinError, TrainingError
-from coterie.machine.addresses import borrowed_socket, doctor_advice
+from coterie.machine.addresses import doctor_advice
+from coterie.machine.identity import machine_id
 from coterie.runs.folder.liveness import clear_mark, mark_alive
-from coterie.transport.control import tcp
-from coterie.transport.control.admission import Admission
+from coterie.runs.log.event_text import printable
+from coterie.transport.connection.channels import CONTROL
+from coterie.transport.connection.dialer import TICK_S, Dialer
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.locator import Locator, addresses_environment
+from coterie.transport.connection.probe import PROBE_REQUEST, ProbeResponse, probe
+from coterie.transport.connection.sockets import sender_key
+from coterie.transport.control.admission import Admission, to_agent_name
+from coterie.transport.control.agent_names import NAME_REQUEST_START, AgentNames, NameRequest
 from coterie.transport.control.encoding import (
-    MAX_FRAME_BYTES,
     BadMessage,
     decode_from_agent,
     decode_from_coordinator,
     encode,
     encode_refusal,
     incompatibility,
+    version_refusal,
 )
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
@@ -48,26 +56,17 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
-from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
-from coterie.transport.control.probe import PROBE_REQUEST, encode_response
-from coterie.transport.control.shutdown import terminate
+from coterie.transport.control.run_port import RunPort
 
-# ZeroMQ pings idle connections and reconnects if no reply comes. TCP alone would wait for minutes.
-PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
-LINGER_MS = 1000  # to send queued messages after closing
-ENCRYPTION_BYTES = 1 << 10  # the most that encryption adds to a frame
-MAX_QUEUED_MESSAGES = 64  # An agent has to wait while this many of its messages are unread.
 CLOSE_FRAME = b""  # no message has an empty frame
 REPEAT_S = 1.0  # between requests for a shared value
-COORDINATOR_TIMEOUT_S = 120.0  # An agent gives up after this long without a message.
-CONNECT_TIMEOUT_S = 15.0  # After this long without a connection, nothing is listening.
+CONNECT_TIMEOUT_S = 15.0  # A run that this process has never reached has to respond in this time.
+_FORMER_FETCH = re.compile(rb'\{"kind":"request","number":(\d{1,18}),')  # of releases before 0.9
 
 _PROCESS_TOKEN = secrets.token_hex(8)  # identifies this process when it reconnects
 # An agent's ranks and its relaunched process stay admitted after a temporary key has expired.
 IDENTITY_VARIABLE = "COTERIE_AGENT_IDENTITY"
 _INHERITED_IDENTITY = os.environ.pop(IDENTITY_VARIABLE, "")
-
-MAX_UNSENT_BYTES = 1 << 14
 
 
 class Inbox:
@@ -123,8 +122,12 @@ class ControlClient:
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
         # Returns True to keep a message from the inbox. It must not block.
         self.intercept: Callable[[Any], bool] = lambda message: False
-        self._endpoint = endpoint
-        self._context = _unbounded_context()
+        # Returns further fields for each heartbeat. It must not block.
+        self.heartbeat_fields: Callable[[], dict[str, Any]] = dict
+        self._context = zmq.Context()
+        self._context.setsockopt(zmq.SNDHWM, 0)
+        self._dialer = Dialer(self._context, CONTROL, Locator.of(endpoint, key), identity.encode())
+        self._held = deque[list[zmq.Frame]]()  # until there is a connection
         self._outgoing = self._context.socket(zmq.PUSH)
         self._outgoing.bind("inproc://outgoing")
         self._send_lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
@@ -134,15 +137,28 @@ class ControlClient:
         self.should_rejoin = False  # whether it then has to join again
         self._is_closed = False
         self._newest_membership = (0, False)  # its version, and whether it was urgent
-        self._was_accepted = False  # true after the first handshake, which proves the key
-        self._is_connected = False
-        self._thread = threading.Thread(target=self._run, args=(key, identity), daemon=True)
+        self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     @property
     def is_connected(self) -> bool:
         """Whether the coordinator replies to pings, even if it is too busy to send."""
-        return self._is_connected and not self._is_closed
+        return self._dialer.is_connected and not self._is_closed
+
+    @property
+    def endpoint(self) -> str:
+        """The coordinator's current HOST:PORT."""
+        return self._dialer.locator.endpoint
+
+    @property
+    def num_connections(self) -> int:
+        """The number of connections so far. Messages may have been lost between two of them."""
+        return self._dialer.num_connections
+
+    @property
+    def round_trip_s(self) -> float:
+        """The measured round trip to the coordinator, including the time in queues."""
+        return self._dialer.round_trip_s
 
     def send(self, message: WireMessage) -> None:
         """Queue a message from any thread without blocking. After `close`, it is discarded."""
@@ -163,13 +179,14 @@ class ControlClient:
         tracker.wait()
 
     def next_message(self, timeout_s: float | None = None) -> Any | None:
-        """Return the next message, or None if still disconnected after `timeout_s`.
+        """Return the next message, or None if the run was not reached within `timeout_s`.
 
-        While connected, this keeps waiting, because the coordinator may only be slow. A long
-        silence produces an urgent `Stop`.
+        Once it has been reached, this keeps waiting, because the coordinator may only be slow or
+        offline. A run that is gone produces an urgent `Stop`.
         """
-        while (message := self.inbox.get(timeout_s)) is None and self._is_connected:
-            continue
+        while (message := self.inbox.get(timeout_s)) is None and self.num_connections:
+            if self._is_closed or self.disconnect_reason:
+                break
         return message
 
     def share_value(self, own: SharedValue) -> str:
@@ -204,63 +221,66 @@ class ControlClient:
         clear_mark()
         self._context.destroy(linger=0)
 
-    def _run(self, key: JoinKey, identity: str) -> None:
-        dealer = self._make_socket(key, identity)
-        handshakes = HandshakeMonitor(dealer, on_connection=limit_unsent_bytes)
-        tcp.connect(dealer, self._endpoint)
-        outgoing = self._context.socket(zmq.PULL)
+    def _run(self) -> None:
+        dialer, outgoing = self._dialer, self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
-        poller = zmq.Poller()
-        for source in (dealer, outgoing, handshakes.socket):
+        poller, next_heartbeat_s = zmq.Poller(), 0.0
+        for source in (dialer.socket, outgoing, dialer.monitor):
             poller.register(source, zmq.POLLIN)
-        next_heartbeat_s = self.last_received_s = time.monotonic()
         while True:
-            ready = dict(poller.poll(max(1, int(1000 * (next_heartbeat_s - time.monotonic())))))
-            if handshakes.socket in ready:
-                self._on_handshake(handshakes.read())
-            if outgoing in ready:
-                frames = outgoing.recv_multipart(copy=False)  # a copy would not be tracked
-                if frames[0].bytes == CLOSE_FRAME:
-                    break
-                _send_if_connected(dealer, frames)
-                frames.clear()
-            if dealer in ready:
+            timeout_s = min(TICK_S, next_heartbeat_s - time.monotonic())
+            ready = dict(poller.poll(max(1, int(1000 * timeout_s))))
+            if dialer.socket in ready:
                 self.last_received_s = time.monotonic()
-                self._receive(dealer.recv_multipart())
+                self._receive(dialer.socket.recv_multipart())
+            if dialer.monitor in ready or time.monotonic() >= dialer.next_check_s:
+                for event in dialer.update():
+                    self._on_handshake(event)
+            if outgoing in ready:
+                self._held.append(outgoing.recv_multipart(copy=False))  # a copy is not tracked
+                if self._held[-1][0].bytes == CLOSE_FRAME:
+                    self._held.pop()
+                    break
+            if dialer.is_connected or self.disconnect_reason:
+                self._send_held()
             if time.monotonic() >= next_heartbeat_s:
                 next_heartbeat_s = time.monotonic() + HEARTBEAT_S
-                beat = Heartbeat(computing_s=self._computing_s(), memory_bytes=self.memory_bytes())
-                _send_if_connected(dealer, encode(beat))
-                self._check_silence()
+                self._send_heartbeat()
                 self.inbox.notify()  # On Windows, Ctrl-C does not interrupt a waiting thread.
-        was_refused = bool(self.disconnect_reason) and not self._was_accepted
-        dealer.close(linger=0 if was_refused else LINGER_MS)
+        self._send_held()
+        dialer.close(delivers=dialer.is_connected or not self.disconnect_reason)
 
-    def _make_socket(self, key: JoinKey, identity: str) -> zmq.Socket[bytes]:
-        dealer = self._context.socket(zmq.DEALER)
-        dealer.identity = identity.encode()
-        dealer.curve_serverkey = key.server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.heartbeat_ivl, dealer.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
-        dealer.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
-        dealer.connect_timeout, dealer.reconnect_ivl = CONNECT_TIMEOUT_MS, RECONNECT_MS
-        return dealer
+    def _send_held(self) -> None:
+        while self._held:
+            frames = self._held.popleft()
+            if self._dialer.is_connected or not self.disconnect_reason:
+                self._dialer.send(frames)
 
-    def _computing_s(self) -> float:
+    def _send_heartbeat(self) -> None:
+        if not self._dialer.is_connected:
+            mark_alive()  # An agent that waits for its run does not hang.
+            return
         since_s = self.computing_since_s
-        return 0.0 if since_s is None else time.monotonic() - since_s
+        beat = Heartbeat(
+            computing_s=0.0 if since_s is None else time.monotonic() - since_s,
+            memory_bytes=self.memory_bytes(),
+            num_connections=self.num_connections,
+            round_trip_s=self.round_trip_s,
+            **self.heartbeat_fields(),
+        )
+        self._dialer.send(encode(beat))
 
     def _on_handshake(self, result: Handshake) -> None:
         if result is Handshake.ACCEPTED:
-            self._was_accepted = self._is_connected = True
-        elif result is Handshake.DISCONNECTED:
-            self._is_connected = False
+            self._send_heartbeat()  # The coordinator has to learn of a gap before anything else.
+        elif result is Handshake.RUN_GONE:
+            self._give_up(self._dialer.locator.why_gone)
         elif result is Handshake.KEY_REFUSED:
             self._give_up("The coordinator refused this agent's key. Use the run's join.key file.")
-        elif result is Handshake.WRONG_LISTENER and not self._was_accepted:
+        elif result is Handshake.WRONG_LISTENER and not self._dialer.locator.has_met:
             self._give_up(
-                f"Another run or another program is listening on {self._endpoint}. Check the "
-                f"address, and copy the run's join.key again. {doctor_advice(self._endpoint)}"
+                f"Another run or another program is listening on {self.endpoint}. Check the "
+                f"address, and copy the run's join.key again. {doctor_advice(self.endpoint)}"
             )
 
     def _receive(self, frames: list[bytes]) -> None:
@@ -286,14 +306,6 @@ class ControlClient:
         else:
             self._put(message)
 
-    def _check_silence(self) -> None:
-        if time.monotonic() - self.last_received_s > COORDINATOR_TIMEOUT_S:
-            self.last_received_s = time.monotonic()
-            self._give_up(
-                f"There was no message from the coordinator at {self._endpoint} for "
-                f"{COORDINATOR_TIMEOUT_S:.0f} s. {doctor_advice(self._endpoint)}"
-            )
-
     def _give_up(self, reason: str) -> None:
         self.disconnect_reason = reason
         self._put(Stop(reason=reason, at_once=True))
@@ -315,8 +327,9 @@ def make_identity(name: str) -> str:
 
 
 def identity_environment() -> dict[str, str]:
-    """Return the variable with which another process is admitted like this one."""
-    return {IDENTITY_VARIABLE: _INHERITED_IDENTITY or f"{os.getpid()}:{_PROCESS_TOKEN}"}
+    """Return the variables with which another process finds the run, and is admitted to it."""
+    identity = _INHERITED_IDENTITY or f"{os.getpid()}:{_PROCESS_TOKEN}"
+    return {IDENTITY_VARIABLE: identity, **addresses_environment()}
 
 
 def name_of_agent(identity: bytes) -> str:
@@ -345,6 +358,19 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
             f"No coordinator that knows this key responded at {endpoint} within {timeout_s:.0f} "
             f"s. {doctor_advice(endpoint)}"
         )
+    locator = Locator.of(endpoint, key)
+    if isinstance(response := probe(locator.endpoint, key, timeout_s), ProbeResponse):
+        locator.learn(response)
+        # The other channels of another release would not respond at all.
+        if refusal := version_refusal(coterie.__version__, printable(response.version)[:40]):
+            raise JoinError(f"Cannot join the run at {endpoint}: {refusal}")
+
+
+def request_name(endpoint: str, key: JoinKey, host_name: str) -> str:
+    """Return the name that the run gives to this machine, or the host name if it gives none."""
+    request = NameRequest(host_name=host_name, machine_id=machine_id()).model_dump_json().encode()
+    response = probe(Locator.of(endpoint, key).endpoint, key, CONNECT_TIMEOUT_S, request)
+    return to_agent_name((isinstance(response, ProbeResponse) and response.name) or host_name)
 
 
 class ControlServer:
@@ -353,23 +379,12 @@ class ControlServer:
     def __init__(
         self, listen: str, keys: CoordinatorKeys, admission: Admission | None = None
     ) -> None:
-        listen_socket = open_listen_socket(listen)
-        self._context = _unbounded_context()
         own_key = keys.join_key.agent_public
         self._admission = admission or Admission(frozenset({own_key}), own_key=own_key)
-        self._authenticator = ThreadAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", self._admission)
-        self._socket = router = self._context.socket(zmq.ROUTER)
-        router.curve_server, router.curve_secretkey = True, keys.server_secret
-        router.router_handover = True
-        router.linger = LINGER_MS
-        router.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
-        router.rcvhwm = MAX_QUEUED_MESSAGES
-        router.heartbeat_ivl, router.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
-        control_port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
-        self.port_forwarder = PortForwarder(listen_socket, control_port)
+        self._port = RunPort(listen, CONTROL, keys.server_secret, self._admission.is_known)
+        self._socket, self.port_forwarder = self._port.socket, self._port.forwarder
         self.endpoint = self.port_forwarder.endpoint  # host:port
+        self._names = AgentNames()
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
         """Wait for a message, for a byte on `wakeup`, or for the timeout."""
@@ -381,15 +396,12 @@ class ControlServer:
     def receive(self) -> tuple[bytes, Any] | None:
         """Return the next sender and its message or `BadMessage`, or None if none waits."""
         while True:
-            try:
-                first, *rest = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
+            if (received := self._port.receive()) is None:
                 return None
-            identity, frames = first.bytes, [frame.bytes for frame in rest]
-            key = str(rest[-1].get("User-Id")).encode() if rest else b""
-            if frames == [PROBE_REQUEST]:
-                response = encode_response(self._admission.expiry(key, time.monotonic()))
-                self._socket.send_multipart([identity, response])
+            identity, *frames = (frame.bytes for frame in received)
+            key = sender_key(received[-1])
+            if response := self._respond_before_joining(frames[0], key):
+                self._socket.send_multipart([identity, *response])
                 continue
             refusal = self._admission.refusal(identity.partition(b"#")[0], key, time.monotonic())
             if not refusal:
@@ -402,7 +414,25 @@ class ControlServer:
         hello = message.hello if isinstance(message, Reconnected) else message
         if isinstance(hello, Hello):
             refusal = incompatibility(frames[0]) or self._admission.name_refusal(hello.name, key)
+            if not refusal:
+                self._names.record(hello.name, hello.machine_id)
         return identity, BadMessage(refusal) if refusal else message
+
+    def _respond_before_joining(self, request: bytes, key: bytes) -> list[bytes]:
+        """Return the response to a request that the coordinator does not see, or no frames."""
+        if found := _FORMER_FETCH.match(request):
+            refusal = version_refusal("", coterie.__version__) or "Install the run's version."
+            return [b'{"kind":"error","number":%b}' % found[1], refusal.encode()]
+        if request != PROBE_REQUEST and not request.startswith(NAME_REQUEST_START):
+            return []
+        if refusal := self._admission.expiry(key, time.monotonic()):
+            return [ProbeResponse(refusal=refusal).encode()]
+        name = ""
+        with suppress(ValidationError):  # A probe asks for no name.
+            asked = NameRequest.model_validate_json(request)
+            name = self._names.choose(asked.host_name, asked.machine_id)
+        endpoints = self._port.endpoints()
+        return [ProbeResponse(endpoints=endpoints, machine_id=machine_id(), name=name).encode()]
 
     def send(self, identity: bytes, message: WireMessage) -> None:
         """Send a message to an agent, or discard it if the agent is gone."""
@@ -414,31 +444,4 @@ class ControlServer:
 
     def close(self) -> None:
         """Send what is queued, then close the port."""
-        self._socket.close(linger=LINGER_MS)
-        self._authenticator.stop()
-        terminate(self._context)
-        self.port_forwarder.close()
-
-
-def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq.Frame]) -> None:
-    # After a refusal ZeroMQ does not reconnect, so a blocking send would never return.
-    with suppress(zmq.Again):
-        dealer.send_multipart(frames, zmq.NOBLOCK)
-
-
-def _unbounded_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Create a context with unlimited queues. By default, they hold 1000 messages."""
-    context = zmq.Context()
-    context.setsockopt(zmq.SNDHWM, 0)
-    return context
-
-
-def limit_unsent_bytes(descriptor: int) -> None:
-    """Keep the kernel from queueing megabytes of a file ahead of later messages.
-
-    Unlike a small send buffer, this does not limit the bytes in flight, so it costs no throughput.
-    """
-    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is None:
-        return
-    with suppress(OSError), borrowed_socket(descriptor) as connection:  # it may be closed by now
-        connection.setsockopt(socket.IPPROTO_TCP, option, MAX_UNSENT_BYTES)
+        self._port.close()

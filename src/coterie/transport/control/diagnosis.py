@@ -20,10 +20,10 @@ from coterie.machine.addresses import (
 )
 from coterie.machine.interfaces import own_addresses
 from coterie.runs.log.event_text import printable
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.probe import ProbeResponse, probe
 from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
-from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.probe import ProbeResponse, probe
 
 TIMEOUT_S = 8.0
 # A rejection arrives sooner than this. Searching the local network for a machine takes 3 s.

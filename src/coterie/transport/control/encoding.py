@@ -14,6 +14,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 import coterie
 from coterie.errors import CoterieError, TrainingError
+from coterie.transport.connection.channels import CONTROL
 from coterie.transport.control.messages import (
     AgentMessage,
     AssignLearners,
@@ -34,7 +35,7 @@ _COORDINATOR_MESSAGE: TypeAdapter[Any] = TypeAdapter(
 )
 
 
-MAX_FRAME_BYTES = 8 << 20  # the largest messages carry the code of a job: 4 MB
+MAX_FRAME_BYTES = CONTROL.max_frame_bytes
 
 
 class BadMessage(CoterieError):
@@ -120,13 +121,18 @@ def incompatibility(frame: bytes, own_version: str = coterie.__version__) -> str
     """
     if not _INTRODUCTION.match(frame):
         return ""
-    found = _version_in(frame)
-    series = {release_series(version) for version in (found, own_version)}
+    return version_refusal(_version_in(frame), own_version)
+
+
+def version_refusal(agent_version: str, run_version: str) -> str:
+    """Return why an agent of one version cannot join a run of another, or "" if it can."""
+    series = {release_series(version) for version in (agent_version, run_version)}
     if len(series) == 1 or UNKNOWN_VERSION in series:
         return ""
     return (
-        f"This run uses Coterie {own_version}, but the agent has {found or 'an older version'}. "
-        f"Install Coterie {release_series(own_version)} on every machine."
+        f"This run uses Coterie {run_version}, but the agent has "
+        f"{agent_version or 'an older version'}. Install Coterie {release_series(run_version)} on "
+        "every machine."
     )
 
 

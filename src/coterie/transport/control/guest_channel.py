@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import queue
 import secrets
-import socket
 import struct
 import threading
 import time
@@ -18,27 +17,23 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import zmq
-from zmq.auth.thread import ThreadAuthenticator
 
-from coterie.machine.addresses import borrowed_socket
 from coterie.runs.folder.liveness import mark_alive
-from coterie.transport.control import channel, tcp
-from coterie.transport.control.admission import Admission
+from coterie.transport.connection.channels import GUEST
+from coterie.transport.connection.dialer import TICK_S, Dialer
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.locator import Locator
+from coterie.transport.connection.probe import PROBE_REQUEST, ProbeResponse
+from coterie.transport.connection.sockets import sender_key
+from coterie.transport.control import channel
 from coterie.transport.control.encoding import encode_refusal
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
-from coterie.transport.control.probe import PROBE_REQUEST, encode_response
-from coterie.transport.control.shutdown import terminate
+from coterie.transport.control.run_port import RunPort
 
-CHUNK_BYTES = 1 << 16
+CHUNK_BYTES = GUEST.max_frame_bytes
 HEARTBEAT_S = 1.0
-PING_TIMEOUT_MS = 30_000
-CONNECT_TIMEOUT_MS = 5000  # Otherwise TCP notices a restored link only after a minute.
+PATIENCE_S = 3600.0  # how long a guest waits for a stopped federation to be resumed
 QUEUED_MESSAGES = 4  # Further messages to a guest that does not read are discarded.
-# ZeroMQ limits the size of a frame, but buffers any number of frames until their message ends. This
-# limit is larger than what its queue and the TCP buffers hold.
-MAX_UNREAD_BYTES = 64 << 20
 _OF_AGENTS = b'{"kind":'  # Control messages start with this, and no chunk does.
 _POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
 
@@ -98,33 +93,22 @@ class GuestServer:
     def __init__(
         self, listen: str, secret: bytes, names: Mapping[bytes, str], max_bytes: int
     ) -> None:
-        listen_socket = open_listen_socket(listen)
         self._names = names  # by public key
         self._joiners = {name: ChunkJoiner(max_bytes) for name in names.values()}
-        self._context = zmq.Context()
-        self._authenticator = ThreadAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", Admission(frozenset(names)))
-        self._socket = router = _make_socket(self._context, zmq.ROUTER)
-        router.curve_server, router.curve_secretkey = True, secret
-        router.router_handover = True
-        router.sndhwm = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
-        port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
-        self._forwarder = PortForwarder(listen_socket, port, MAX_UNREAD_BYTES)
-        self.endpoint = self._forwarder.endpoint
+        max_queued = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
+        self._port = RunPort(listen, GUEST, secret, names.__contains__, sndhwm=max_queued)
+        self._socket, self.endpoint = self._port.socket, self._port.forwarder.endpoint
 
     def receive(self, timeout_s: float) -> Arrival | None:
         """Return the next arrival, or None after the timeout."""
-        if not self._socket.poll(int(1000 * timeout_s)):
+        frames = self._port.receive()
+        if frames is None and self._socket.poll(int(1000 * timeout_s)):
+            frames = self._port.receive()
+        if frames is None or len(frames) != 2:  # no guest sends several frames
             return None
-        connection, chunk = (self._socket.recv(copy=False) for _ in range(2))
-        if chunk.more:  # no guest sends several frames
-            self._socket.recv_multipart()
-            return None
-        with suppress(OSError, zmq.ZMQError):  # the connection is gone
-            self._forwarder.mark_read(_source_port(chunk))
+        connection, chunk = frames
         if chunk.bytes == PROBE_REQUEST:
-            self._socket.send_multipart([connection, encode_response(is_federation=True)])
+            self._socket.send_multipart([connection, ProbeResponse(is_federation=True).encode()])
             return None
         if chunk.bytes.startswith(_OF_AGENTS):
             refusal = encode_refusal(
@@ -132,7 +116,7 @@ class GuestServer:
             )
             self._socket.send_multipart([connection, *refusal])
             return None
-        name = self._names[str(chunk.get("User-Id")).encode()]
+        name = self._names[sender_key(chunk)]
         return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
 
     def send(self, connection: bytes, message: bytes) -> None:
@@ -142,10 +126,7 @@ class GuestServer:
 
     def close(self) -> None:
         """Send what is queued, then close the port."""
-        self._socket.close(linger=channel.LINGER_MS)
-        self._authenticator.stop()
-        terminate(self._context)
-        self._forwarder.close()
+        self._port.close()
 
 
 class GuestClient:
@@ -158,7 +139,11 @@ class GuestClient:
         self._context.setsockopt(zmq.SNDHWM, 0)
         self._outgoing = self._context.socket(zmq.PUSH)
         self._outgoing.bind("inproc://outgoing")
-        self._thread = threading.Thread(target=self._run, args=(endpoint, key), daemon=True)
+        self.locator = Locator.of(endpoint, key)
+        self.locator.refused_limit_s = PATIENCE_S
+        self.locator.asks_for_addresses = False  # A guest connects to nothing that a server names.
+        self._dialer = Dialer(self._context, GUEST, self.locator, secrets.token_hex(16).encode())
+        self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def receive(self, timeout_s: float) -> bytes | Oversized | Handshake | None:
@@ -182,47 +167,27 @@ class GuestClient:
         if received := chunk if chunk.startswith(_OF_AGENTS) else self.joiner.add(chunk):
             self._inbox.put(received)
 
-    def _run(self, endpoint: str, key: JoinKey) -> None:
-        dealer = _make_socket(self._context, zmq.DEALER)
-        dealer.identity = secrets.token_hex(16).encode()
-        dealer.curve_serverkey = key.server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.reconnect_ivl, dealer.connect_timeout = channel.RECONNECT_MS, CONNECT_TIMEOUT_MS
-        handshakes = HandshakeMonitor(dealer)
-        tcp.connect(dealer, endpoint)
-        outgoing = self._context.socket(zmq.PULL)
+    def _run(self) -> None:
+        dialer, outgoing = self._dialer, self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")
         poller, next_heartbeat_s = zmq.Poller(), 0.0
-        for source in (dealer, outgoing, handshakes.socket):
+        for source in (dialer.socket, outgoing, dialer.monitor):
             poller.register(source, zmq.POLLIN)
         while True:
-            ready = dict(poller.poll(int(1000 * HEARTBEAT_S)))
-            if handshakes.socket in ready:
-                self._inbox.put(handshakes.read())
-            with suppress(zmq.Again):  # the key was refused
-                if dealer in ready:
-                    self._take(dealer.recv(zmq.NOBLOCK))
-                if outgoing in ready:
-                    if (message := outgoing.recv()) == channel.CLOSE_FRAME:
-                        break
-                    for chunk in chunks_of(message):
-                        dealer.send(chunk, zmq.NOBLOCK)
-                if time.monotonic() >= next_heartbeat_s:
-                    next_heartbeat_s = time.monotonic() + HEARTBEAT_S
-                    dealer.send(b"", zmq.NOBLOCK)
-                    mark_alive()
-        dealer.disable_monitor()
-        dealer.close(linger=channel.LINGER_MS)
-
-
-def _source_port(frame: zmq.Frame) -> int:
-    with borrowed_socket(int(frame.get(zmq.SRCFD))) as source:
-        return int(source.getpeername()[1]) if source.family == socket.AF_INET else 0
-
-
-def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
-    made = context.socket(kind)
-    made.maxmsgsize = CHUNK_BYTES + channel.ENCRYPTION_BYTES
-    made.heartbeat_ivl, made.heartbeat_timeout = channel.PING_INTERVAL_MS, PING_TIMEOUT_MS
-    made.rcvhwm = channel.MAX_QUEUED_MESSAGES
-    return made
+            ready = dict(poller.poll(int(1000 * TICK_S)))
+            for event in dialer.update():
+                self._inbox.put(event)
+            if dialer.socket in ready:
+                with suppress(zmq.Again):  # The connection has just been replaced.
+                    self._take(dialer.socket.recv(zmq.NOBLOCK))
+            if outgoing in ready:
+                if (message := outgoing.recv()) == channel.CLOSE_FRAME:
+                    break
+                for chunk in chunks_of(message):
+                    dialer.send([chunk])
+            if time.monotonic() >= next_heartbeat_s:
+                next_heartbeat_s = time.monotonic() + HEARTBEAT_S
+                if dialer.is_connected:
+                    dialer.send([b""])
+                mark_alive()
+        dialer.close()

@@ -1,11 +1,8 @@
-"""Forwards connections from one public port to the coordinator and to the parameter server.
+"""Forwards connections from one public port to the sockets of a run.
 
-It reads the first bytes of a connection, which are plaintext, and copies the encrypted rest.
-
-ZeroMQ starts a connection with ten plaintext bytes: 0xFF, the length of the client's identity plus
-one as eight bytes (for ZMTP 1.0), and 0x7F. Clients of the parameter server use the longest
-identity that ZeroMQ allows, and those of the fetch channel use one byte less. The key exchange
-of an invitation starts with ten bytes of the same form.
+A client asks for a service with SOCKS5, which ZeroMQ has built in. Without such a request, it
+reaches the control channel, so that every release can learn the run's version. An invitation's
+exchange starts with a signature of its own. Everything after those first bytes is copied unread.
 """
 
 from __future__ import annotations
@@ -16,20 +13,28 @@ import os
 import re
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from coterie.errors import JobError
-from coterie.machine.addresses import endpoint_of, listen_on, parse_listen_address
+from coterie.machine.addresses import endpoint_of, listen_on, parse_listen_address, split_host_port
+from coterie.transport.connection import sockets, socks
+from coterie.transport.connection.channels import CALLS, CONTROL, RELAY, SERVICES, Channel
+from coterie.transport.connection.listen_addresses import ListenAddresses
+from coterie.transport.connection.silence import PING_S, read_tcp_state
 
-LOOPBACK = "127.0.0.1"  # where coordinator and parameter server listen
-SIGNATURE_TIMEOUT_S = 5.0  # for a client to send its first bytes
+LOOPBACK = sockets.LOOPBACK  # where coordinator and parameter server listen
+SIGNATURE_TIMEOUT_S = 10.0  # for a client to say what it wants
+SIGNATURE_BYTES = 10
 MAX_UNIDENTIFIED = 64  # Beyond this many such clients, the oldest is disconnected.
 COPY_BYTES = 1 << 18  # buffered in each direction of a connection
 TARGET_TIMEOUT_S = 15.0  # the time in which a dead server is replaced
 STALL_TIMEOUT_S = 60.0  # for a peer to accept data; ZeroMQ itself gives up earlier
 DRAIN_TIMEOUT_S = 1.0  # to deliver the rest after one end has closed
-RETRY_S = 0.1
+RETRY_S, PAUSE_S = 0.1, 0.01
 PAIRING_SIGNATURE = b"\xffinvite/1\x7f"
+_CONTROL, _PAIRING = "/control", "/pairing"
 PAIRING_PORT_VARIABLE = "COTERIE_PAIRING_PORT"  # set while the command invites
 INVITING_PORT = 7391  # Tunnels, firewalls and machines that stay need a predictable port.
 
@@ -56,10 +61,28 @@ def open_listen_socket(address: str) -> socket.socket:
         ) from error
 
 
-class PortForwarder:
-    """Forwards each connection to a local port.
+class _Backlog:
+    """Counts what a client has sent since its reader has last caught up with it."""
 
-    A client is disconnected once it has sent `max_unread_bytes` since its last `mark_read`.
+    def __init__(self, max_bytes: float, num_drains: Callable[[], int]) -> None:
+        self.read_at_drain = math.inf  # the number of drains when a whole message was first read
+        self._max_bytes, self._num_drains, self._num_bytes = max_bytes, num_drains, 0
+
+    def add(self, num_bytes: int) -> bool:
+        """Count bytes, and return whether the client has to wait."""
+        # An empty queue alone proves nothing, because ZeroMQ hides a message until it has ended.
+        if self._num_drains() > self.read_at_drain:
+            self._num_bytes, self.read_at_drain = 0, math.inf
+        self._num_bytes += num_bytes
+        return self._num_bytes > self._max_bytes
+
+
+class PortForwarder:
+    """Forwards each connection to a local port, and drops those whose client has fallen silent.
+
+    A client of the control port waits once it has sent `max_unread_bytes`, until `mark_read` and
+    `mark_drained` show that its messages were read. If the listener's address disappears, it also
+    listens on the new address of that interface.
 
     >>> forwarder = PortForwarder(open_listen_socket("127.0.0.1:0"), control_port=4123)
     >>> forwarder.endpoint.partition(":")[0]
@@ -71,13 +94,14 @@ class PortForwarder:
         self, listen_socket: socket.socket, control_port: int, max_unread_bytes: float = math.inf
     ) -> None:
         self._max_unread_bytes = max_unread_bytes
-        self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
-        self._listen_socket, self._control_port = listen_socket, control_port
-        self._server_port = 0
-        self._pairing_port = int(os.environ.get(PAIRING_PORT_VARIABLE, 0))
-        self.fetch_port = 0  # where the fetch broker listens, if there is one
+        self._backlogs: dict[int, _Backlog] = {}  # by the port that the target sees
+        self._num_drains = 0
+        pairing_port = int(os.environ.get(PAIRING_PORT_VARIABLE, 0))
+        self._ports = {_CONTROL: control_port, **dict.fromkeys(SERVICES, 0)}
+        self._ports |= {_PAIRING: pairing_port} if pairing_port else {}
         self.endpoint = endpoint_of(listen_socket)
-        listen_socket.setblocking(False)
+        self._listen_socket = listen_socket
+        self.addresses = ListenAddresses(split_host_port(self.endpoint)[0])
         self._loop = asyncio.SelectorEventLoop()  # on Windows too: it supports add_reader
         self._closing = asyncio.Event()
         self._connections = set[asyncio.Task[None]]()
@@ -87,17 +111,23 @@ class PortForwarder:
         )
         self._thread.start()
 
-    def forward_to_server(self, address: str) -> None:
-        """Set the host:port#key of the local parameter server.
+    def forward(self, channel: Channel, address: str) -> None:
+        """Set the host:port#key of a local service. Connections wait until there is one."""
+        self._ports[channel.service] = server_port(address)
 
-        Connections to it wait until there is one.
-        """
-        self._server_port = server_port(address)
+    def forward_to_server(self, address: str) -> None:
+        """Set the address of the run's parameter server, or of the server that calls its pool."""
+        for channel in (RELAY, CALLS):
+            self.forward(channel, address)
 
     def mark_read(self, port: int) -> None:
         """Record that the target has read a whole message from the client at `port`."""
-        if (copy := self._from_clients.get(port)) is not None:
-            copy.allowed_bytes = self._max_unread_bytes
+        if (backlog := self._backlogs.get(port)) is not None:
+            backlog.read_at_drain = min(backlog.read_at_drain, self._num_drains)
+
+    def mark_drained(self) -> None:
+        """Record that the target has read all messages that have arrived."""
+        self._num_drains += 1
 
     def close(self) -> None:
         """Stop accepting connections, deliver the data in flight, and close them all."""
@@ -107,19 +137,36 @@ class PortForwarder:
             self._loop.close()
 
     async def _serve(self) -> None:
-        accepting = self._loop.create_task(self._accept())
+        accepting = [self._loop.create_task(self._accept(self._listen_socket))]
+        if self.addresses.may_move:
+            accepting.append(self._loop.create_task(self._follow_interface()))
         await self._closing.wait()
-        await cancel_all(accepting)
+        await cancel_all(*accepting)
         self._listen_socket.close()
         await cancel_all(*self._unidentified.values())
         if self._connections:
             await asyncio.wait(self._connections, timeout=DRAIN_TIMEOUT_S)
         await cancel_all(*self._connections)
 
-    async def _accept(self) -> None:
+    async def _follow_interface(self) -> None:
+        first_host, port = split_host_port(self.endpoint)
+        while True:
+            await asyncio.sleep(PING_S)
+            with suppress(OSError):  # The address is not ready yet, or its port is taken.
+                if (hosts := self.addresses.current()) and hosts != [first_host]:
+                    with listen_on(hosts[0], port) as listener:
+                        accepting = self._loop.create_task(self._accept(listener))
+                        try:
+                            while self.addresses.current() == hosts:
+                                await asyncio.sleep(PING_S)
+                        finally:
+                            await cancel_all(accepting)
+
+    async def _accept(self, listener: socket.socket) -> None:
+        listener.setblocking(False)
         while True:
             try:
-                client, _ = await self._loop.sock_accept(self._listen_socket)
+                client, _ = await self._loop.sock_accept(listener)
             except OSError:
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -135,56 +182,81 @@ class PortForwarder:
         with client, suppress(OSError):  # ZeroMQ reconnects after any error
             try:
                 async with asyncio.timeout(SIGNATURE_TIMEOUT_S):
-                    signature = await self._read_signature(client)
+                    service, signature = await self._read_request(client)
             finally:
                 self._unidentified.pop(client, None)
-            if signature and (signature != PAIRING_SIGNATURE or self._pairing_port):
+            if service in self._ports:
                 async with asyncio.timeout(TARGET_TIMEOUT_S):
-                    target = await self._connect_target(signature)
+                    target = await self._connect_target(service)
                 with target:
-                    await self._loop.sock_sendall(target, signature)
-                    await self._copy_both_ways(client, target)
+                    if signature:
+                        await self._loop.sock_sendall(target, signature)
+                    else:
+                        await self._loop.sock_sendall(client, socks.GRANTED)
+                    await self._copy_both_ways(client, target, service)
 
-    async def _read_signature(self, client: socket.socket) -> bytes:
-        """Read the first bytes of a connection, or nothing if it is not ZeroMQ."""
+    async def _read_request(self, client: socket.socket) -> tuple[str, bytes]:
+        """Return the service that a client wants, and the bytes that belong to that service."""
+        read = partial(self._read, client)
+        if (first := await read(1)) == socks.VERSION:
+            name = await socks.read_service(read, partial(self._loop.sock_sendall, client))
+            return (name if name in SERVICES else ""), b""
+        signature = first + await read(SIGNATURE_BYTES - 1) if first == b"\xff" else b""
+        if signature == PAIRING_SIGNATURE:
+            return _PAIRING, signature
+        return (_CONTROL if signature.endswith(b"\x7f") else ""), signature  # as in ZMTP
+
+    async def _read(self, client: socket.socket, num_bytes: int) -> bytes:
         received = b""
-        while len(received) < SIGNATURE_BYTES:
-            data = await self._loop.sock_recv(client, SIGNATURE_BYTES - len(received))
+        while len(received) < num_bytes:
+            if not (data := await self._loop.sock_recv(client, num_bytes - len(received))):
+                raise ConnectionError("the client has disconnected")
             received += data
-            if not (data and is_zmtp_prefix(received)):
-                return b""
         return received
 
-    async def _connect_target(self, signature: bytes) -> socket.socket:
+    async def _connect_target(self, service: str) -> socket.socket:
         """Connect to the target once it listens: closing earlier would look like a refused key."""
         while not self._closing.is_set():
             target = socket.socket()
             target.setblocking(False)
-            port = self._server_port if is_for_server(signature) else self._control_port
-            if int.from_bytes(signature[1:-1], "big") == FETCH_IDENTITY_BYTES + 1:
-                port = self.fetch_port
-            elif signature == PAIRING_SIGNATURE:
-                port = self._pairing_port
             with suppress(OSError):
-                await self._loop.sock_connect(target, (LOOPBACK, port))
+                await self._loop.sock_connect(target, (LOOPBACK, self._ports[service]))
                 return target
             target.close()
             await asyncio.sleep(RETRY_S)
         raise ConnectionError("the port forwarder is closed")
 
-    async def _copy_both_ways(self, client: socket.socket, target: socket.socket) -> None:
+    async def _copy_both_ways(
+        self, client: socket.socket, target: socket.socket, service: str
+    ) -> None:
         for end in (client, target):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         port = target.getsockname()[1]
-        self._from_clients[port] = _OneWayCopy(client, target, self._max_unread_bytes)
-        copies = [self._from_clients[port].done, _OneWayCopy(target, client).done]
+        max_bytes = self._max_unread_bytes if service == _CONTROL else math.inf
+        backlog = self._backlogs[port] = _Backlog(max_bytes, lambda: self._num_drains)
+        copies = [_OneWayCopy(client, target, backlog.add).done, _OneWayCopy(target, client).done]
         try:
-            done, _ = await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
-            if not any(copy.exception() for copy in done):
+            floor_s = math.inf if service == _PAIRING else SERVICES.get(service, CONTROL).silence_s
+            done = await _first_to_end(copies, client, floor_s)
+            if done and not any(copy.exception() for copy in done):
                 await asyncio.wait(copies, timeout=DRAIN_TIMEOUT_S)
         finally:
-            self._from_clients.pop(port, None)
+            self._backlogs.pop(port, None)
             await cancel_all(*copies)
+
+
+async def _first_to_end(
+    copies: list[asyncio.Future[None]], client: socket.socket, floor_s: float
+) -> set[asyncio.Future[None]]:
+    """Wait for a copy to end. Return none if the client has fallen silent."""
+    remaining_s = PING_S
+    while True:
+        timeout_s = min(max(remaining_s, RETRY_S), STALL_TIMEOUT_S)
+        done, _ = await asyncio.wait(copies, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        state, was_silent = None if done else read_tcp_state(client), remaining_s < 0
+        remaining_s = math.inf if state is None else state.remaining_s(floor_s)
+        if done or (was_silent and remaining_s < 0):  # This process may have been too busy to ping.
+            return done
 
 
 class _OneWayCopy:
@@ -194,9 +266,12 @@ class _OneWayCopy:
     """
 
     def __init__(
-        self, source: socket.socket, sink: socket.socket, allowed_bytes: float = math.inf
+        self,
+        source: socket.socket,
+        sink: socket.socket,
+        must_wait: Callable[[int], bool] = lambda num_bytes: False,
     ) -> None:
-        self.allowed_bytes = allowed_bytes
+        self._must_wait = must_wait  # counts the bytes that were read
         self._loop, self._source, self._sink = asyncio.get_running_loop(), source, sink
         self._pending = memoryview(b"")
         self._stall_timer: asyncio.TimerHandle | None = None  # while the sink accepts nothing
@@ -213,6 +288,10 @@ class _OneWayCopy:
     def _on_ready(self) -> None:
         if self.done.done():
             return
+        if not self._pending and self._must_wait(0):
+            self._loop.remove_reader(self._source)
+            self._resume(self._loop.time() + STALL_TIMEOUT_S)
+            return
         try:
             with suppress(BlockingIOError):
                 self._copy()
@@ -224,14 +303,23 @@ class _OneWayCopy:
     def _copy(self) -> None:
         if not self._pending:
             self._pending = memoryview(self._source.recv(COPY_BYTES))
-            self.allowed_bytes -= len(self._pending)
-            if self.allowed_bytes < 0:
-                raise ConnectionError("the message does not end")
+            self._must_wait(len(self._pending))
         if self._pending:
             self._pending = self._pending[self._sink.send(self._pending) :]
         else:
             self._sink.shutdown(socket.SHUT_WR)
             self.done.set_result(None)
+
+    def _resume(self, deadline_s: float) -> None:
+        """Read again once the target has caught up. A message without an end never lets it."""
+        if self.done.done():
+            return
+        if not self._must_wait(0):
+            self._loop.add_reader(self._source, self._on_ready)
+        elif self._loop.time() < deadline_s:
+            self._loop.call_later(PAUSE_S, self._resume, deadline_s)
+        else:
+            self._time_out()
 
     def _switch_waiting(self) -> None:
         """Wait for the sink instead of the source, or the other way round."""
@@ -255,43 +343,6 @@ async def cancel_all(*futures: asyncio.Future[None]) -> None:
     for future in futures:
         future.cancel()
     await asyncio.gather(*futures, return_exceptions=True)
-
-
-SIGNATURE_BYTES = 10
-MAX_IDENTITY_BYTES = 255  # ZeroMQ's limit
-FETCH_IDENTITY_BYTES = 254
-
-
-def padded_identity(name: str) -> bytes:
-    """Return the ZeroMQ identity for a client of the parameter server.
-
-    >>> len(padded_identity("ann")), name_of_identity(padded_identity("ann"))
-    (255, 'ann')
-    """
-    return name.encode().ljust(MAX_IDENTITY_BYTES, b"\0")
-
-
-def name_of_identity(identity: bytes) -> str:
-    """Extract the name from an identity, replacing bytes that are not UTF-8."""
-    return identity.rstrip(b"\0").decode(errors="replace")
-
-
-def is_zmtp_prefix(received: bytes) -> bool:
-    """Check whether a ZeroMQ connection can start with these bytes.
-
-    >>> is_zmtp_prefix(bytes([0xFF, 0])), is_zmtp_prefix(b"GET / HTTP")
-    (True, False)
-    """
-    return received[:1] in (b"", b"\xff") and received[9:10] in (b"", b"\x7f")
-
-
-def is_for_server(signature: bytes) -> bool:
-    """Check whether a connection with this signature is for the parameter server.
-
-    >>> is_for_server(bytes([0xFF, 0, 0, 0, 0, 0, 0, 1, 0, 0x7F]))
-    True
-    """
-    return int.from_bytes(signature[1:-1], "big") == MAX_IDENTITY_BYTES + 1
 
 
 def server_port(address: str) -> int:

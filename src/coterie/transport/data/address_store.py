@@ -17,8 +17,8 @@ import zmq
 from torch.distributed.distributed_c10d import Store
 
 from coterie.machine.addresses import format_host_port
-from coterie.transport.control import tcp
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
+from coterie.transport.connection import tcp
+from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import is_key
 
 MAX_VALUE_BYTES = 1 << 20

@@ -17,32 +17,27 @@ from typing import Any
 
 import zmq
 import zmq.asyncio
-from zmq.auth.asyncio import AsyncioAuthenticator
 
 from coterie.errors import CoterieError, JoinError
-from coterie.transport.control import tcp
+from coterie.transport.connection.channels import CALLS
+from coterie.transport.connection.dialer import TICK_S, Dialer
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.locator import Locator
+from coterie.transport.connection.shutdown import terminate
+from coterie.transport.connection.sockets import Listener
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import COORDINATOR_TIMEOUT_S, LINGER_MS
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.port_forwarder import (
-    LOOPBACK,
     cancel_all,
-    name_of_identity,
-    padded_identity,
 )
-from coterie.transport.control.shutdown import AsyncContext
-from coterie.transport.data.relay import BUFFER_BYTES, split_address
+from coterie.transport.data.relay import split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
-RECONNECT_MS = 100
-SERVER_TIMEOUT_S = COORDINATOR_TIMEOUT_S  # without a connection, after which the callee gives up
 # These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
 REJOIN = b"\1"  # Like GOODBYE, but the callee should join again.
 PART = b"+"  # follows the number of a call that has not ended yet
-PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responds
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
 
 Frames = Sequence[Any]  # bytes, or objects with the buffer protocol
@@ -62,7 +57,7 @@ class CallLost(CoterieError):
 
 
 class ServerLost(JoinError):
-    """No server has responded for `SERVER_TIMEOUT_S`."""
+    """The server has ended without saying so."""
 
 
 class CallServer:
@@ -99,16 +94,12 @@ class CallServer:
         self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
         keys = keys or CoordinatorKeys.make()
-        public_key, secret_key = keys.join_key.server_public, keys.server_secret
-        self._context = AsyncContext()
-        self._authenticator = AsyncioAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback(domain="*", credentials_provider=admission)
-        self._router = router = _configure(self._context.socket(zmq.ROUTER))
-        router.curve_server, router.curve_secretkey = True, secret_key
-        router.router_handover = router.router_mandatory = True
-        endpoint = f"{LOOPBACK}:{router.bind_to_random_port(f'tcp://{LOOPBACK}')}"
-        self.address = f"{endpoint}#{public_key.decode()}"  # host:port#key
+        self._listener = Listener(
+            zmq.asyncio.Context(), CALLS, keys.server_secret, admission.is_known, router_mandatory=1
+        )
+        self._router: zmq.asyncio.Socket = self._listener.socket
+        self._monitor: Any = self._router.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+        self.address = self._listener.address  # host:port#key
         self._tasks = [asyncio.create_task(work) for work in (self._receive(), self._watch())]
 
     async def call(
@@ -167,13 +158,13 @@ class CallServer:
                 await self._send(name, [GOODBYE])
             self.forget(name)
         self._router.disable_monitor()
-        self._authenticator.stop()
-        self._context.destroy(linger=LINGER_MS)
+        self._monitor.close(linger=0)
+        self._listener.close()
 
     async def _send(self, name: str, frames: Frames) -> bool:
         """Send frames to a process, and return whether it was still connected."""
         try:
-            await self._router.send_multipart([padded_identity(name), *frames], copy=False)
+            await self._router.send_multipart([name.encode(), *frames], copy=False)
         except zmq.ZMQError:
             self.forget(name)
             return False
@@ -182,7 +173,7 @@ class CallServer:
     async def _receive(self) -> None:
         while True:
             identity, *frames = await self._router.recv_multipart(copy=False)
-            name = name_of_identity(identity.bytes)
+            name = identity.bytes.decode(errors="replace")
             number, *buffers = [frame.buffer for frame in frames] or [memoryview(READY)]
             if bytes(number) == READY:
                 self.forget(name)  # calls in flight were lost with the connection
@@ -204,9 +195,8 @@ class CallServer:
 
     async def _watch(self) -> None:
         """Find out whose connection has closed, and fail its calls."""
-        monitor: Any = self._router.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         while True:
-            await monitor.recv_multipart()
+            await self._monitor.recv_multipart()
             for _ in range(round(PROBE_S / PROBE_GAP_S)):
                 for name in list(self._open):
                     await self._send(name, [READY])
@@ -222,17 +212,12 @@ class CallAnswerer:
     def __init__(
         self, address: str, key: JoinKey, name: str, about: Frames = (), forwarder: str = ""
     ) -> None:
-        endpoint, server_public = split_address(address)
-        self._endpoint = forwarder or endpoint
+        _, server_public = split_address(address)
         self.should_rejoin = False  # whether `run` has ended because the server was restarted
         self._about = about
-        self._context = AsyncContext()
-        self._dealer = dealer = _configure(self._context.socket(zmq.DEALER))
-        dealer.identity, dealer.reconnect_ivl = padded_identity(name), RECONNECT_MS
-        dealer.curve_serverkey = server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        self._handshakes = HandshakeMonitor(dealer)
-        tcp.connect(dealer, self._endpoint)
+        self._context, locator = zmq.asyncio.Context(), Locator.of(forwarder or address, key)
+        self._dialer = Dialer(self._context, CALLS, locator, name.encode(), server_public)
+        self._dealer: zmq.asyncio.Socket = self._dialer.socket
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:
@@ -244,31 +229,27 @@ class CallAnswerer:
                 task.result()
         finally:
             await cancel_all(*loops, *self._answers.values())
-            self._dealer.disable_monitor()
-            self._context.destroy(linger=LINGER_MS)
+            self._dialer.close()
+            terminate(self._context)
 
     async def _introduce(self) -> None:
         """Describe this process to the server after each connection."""
-        loop = asyncio.get_running_loop()
-        give_up_s: float | None = loop.time() + SERVER_TIMEOUT_S
-        try:
-            while True:
-                async with asyncio.timeout_at(give_up_s):
-                    result = await self._handshakes.next()
+        locator = self._dialer.locator
+        while True:
+            await self._dialer.monitor.poll(int(1000 * TICK_S))
+            for result in self._dialer.update():
                 if result is Handshake.ACCEPTED:
-                    give_up_s = None
+                    for abandoned in self._answers.values():  # READY makes the server forget them.
+                        abandoned.cancel()
                     await self._dealer.send_multipart([READY, *self._about])
-                elif result is Handshake.DISCONNECTED:
-                    give_up_s = give_up_s or loop.time() + SERVER_TIMEOUT_S
+                elif result is Handshake.RUN_GONE:
+                    raise ServerLost(locator.why_gone)
                 elif result is Handshake.KEY_REFUSED:
                     raise JoinError(
-                        f"The server at {self._endpoint} refused this key. Copy its join.key again."
+                        f"The server at {locator.endpoint} refused this key. Copy its join.key "
+                        "again."
                     )
-        except TimeoutError:
-            raise ServerLost(
-                f"No server has responded at {self._endpoint} for {SERVER_TIMEOUT_S:.0f} s. Check "
-                "the address and that the server is running."
-            ) from None
+            self._dealer.get(zmq.EVENTS)  # Reconnecting may have used up the socket's wake-up.
 
     async def _receive(self, answer: Answer) -> None:
         while True:
@@ -339,11 +320,3 @@ def join_frames(parts: Buffers) -> Buffers:
     chunks = iter(parts[1:])
     joined = [list(itertools.islice(chunks, -(-size // CHUNK_BYTES))) for size in sizes]
     return [each[0] if len(each) == 1 else memoryview(b"".join(each)) for each in joined]
-
-
-def _configure(sock: zmq.asyncio.Socket) -> zmq.asyncio.Socket:
-    sock.sndhwm = sock.rcvhwm = 0  # callers limit how many calls are open
-    sock.maxmsgsize = 2 * CHUNK_BYTES
-    sock.sndbuf = BUFFER_BYTES
-    sock.heartbeat_ivl, sock.heartbeat_timeout = PING_MS, PING_TIMEOUT_MS
-    return sock

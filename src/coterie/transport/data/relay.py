@@ -16,18 +16,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 import zmq
-from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import Aborted, JoinError, TrainingError
-from coterie.transport.control import tcp
-from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import LINGER_MS, Inbox
+from coterie.transport.connection.channels import RELAY
+from coterie.transport.connection.dialer import TICK_S, Dialer
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.locator import Locator
+from coterie.transport.connection.sockets import Listener
+from coterie.transport.control.channel import Inbox
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import KEY_LENGTH, JoinKey, is_key
 from coterie.transport.control.messages import SERVER
-from coterie.transport.control.port_forwarder import LOOPBACK, name_of_identity, padded_identity
-from coterie.transport.control.shutdown import terminate
 from coterie.transport.data.relay_chunks import (
     ACK,
     HELLO,
@@ -41,14 +40,12 @@ from coterie.transport.data.relay_mailbox import WINDOW, Mailbox, group_channel
 if TYPE_CHECKING:
     from torch import Tensor, dtype
 
-BUFFER_BYTES = 1 << 18  # per direction; small, as urgent messages queue behind it
 SERVER_TIMEOUT_S = 15.0  # without a connection, after which waiting for messages is aborted
-MAX_FRAME_BYTES = 1 << 20  # ZeroMQ closes connections that send more
 MAX_NAME_BYTES = 64
 MAX_REPORTED_REJECTIONS = 100  # of one server: a broken peer must not fill the event log
 
 _RECEIVE_BATCH = 64  # frames received before any is sent
-_POLL_MS = 500
+_POLL_MS = int(1000 * TICK_S)
 
 
 class RelayCollectives(Mailbox):
@@ -181,14 +178,13 @@ class ServerTransport(RelayCollectives):
     def __init__(
         self, address: str, key: JoinKey, me: str, inbox: Inbox, forwarder: str = ""
     ) -> None:
-        endpoint, server_public = split_address(address)
+        _, server_public = split_address(address)
         super().__init__(me, inbox)
-        self._endpoint = forwarder or endpoint
-        self._context = zmq.Context()
+        self._context, locator = zmq.Context(), Locator.of(forwarder or address, key)
+        self._dialer = Dialer(self._context, RELAY, locator, me.encode(), server_public)
         self._is_connected = False  # whether the relay has confirmed this peer's HELLO
-        self._pending_hello: MessageChunk | None = None  # to send before anything else
         self._last_connected_s = time.monotonic()
-        self._thread = threading.Thread(target=self._run, args=(server_public, key), daemon=True)
+        self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -196,35 +192,31 @@ class ServerTransport(RelayCollectives):
         self._stop(self._thread)
         self._context.destroy(linger=0)
 
-    def _run(self, server_public: bytes, key: JoinKey) -> None:
-        dealer = _configure(self._context.socket(zmq.DEALER))
-        dealer.identity = padded_identity(self.me)
-        dealer.curve_serverkey = server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.sndhwm = WINDOW // 2
-        handshakes = HandshakeMonitor(dealer)
-        tcp.connect(dealer, self._endpoint)
-        poller = zmq.Poller()
-        for source in (handshakes.socket, self._wakeup_reader):
+    @property
+    def _endpoint(self) -> str:
+        return self._dialer.locator.endpoint
+
+    def _run(self) -> None:
+        dialer, poller = self._dialer, zmq.Poller()
+        for source in (dialer.socket, dialer.monitor, self._wakeup_reader):
             poller.register(source, zmq.POLLIN)
-        is_blocked = False
         while not self._is_closing:
-            poller.register(dealer, zmq.POLLIN | (zmq.POLLOUT if is_blocked else 0))
             ready = dict(poller.poll(_POLL_MS))
-            if handshakes.socket in ready:
-                self._on_handshake(handshakes.read())
+            if dialer.monitor in ready or time.monotonic() >= dialer.next_check_s:
+                for event in dialer.update():
+                    self._on_handshake(event)
             self._clear_wakeup()
-            for frames in _receive_frames(dealer):
+            for frames in _receive_frames(dialer.socket):
                 self._on_frames(frames)
-            is_blocked = self._send_pending(dealer)
+            while self._is_connected and (chunk := self._next_chunk()) is not None:
+                self._send(chunk)
             self._check_connection()
-        dealer.disable_monitor()
-        dealer.close()
+        dialer.close(delivers=False)
 
     def _on_handshake(self, result: Handshake) -> None:
         match result:
             case Handshake.ACCEPTED:
-                self._pending_hello = MessageChunk(HELLO, self.me, message_id=self._session)
+                self._send(MessageChunk(HELLO, self.me, message_id=self._session))
             case Handshake.DISCONNECTED if self._is_connected:
                 self._is_connected, self._last_connected_s = False, time.monotonic()
             case Handshake.KEY_REFUSED:
@@ -250,26 +242,10 @@ class ServerTransport(RelayCollectives):
         if chunk.kind == PEER_JOINED and chunk.peer == self.me:
             self._is_connected, self.lost_reason = True, ""
 
-    def _send_pending(self, dealer: zmq.Socket[bytes]) -> bool:
-        """Send as much as ZeroMQ accepts, and return whether more is waiting."""
-        if self._pending_hello is not None:
-            if not self._send(dealer, self._pending_hello):
-                return True
-            self._pending_hello = None
-        while self._is_connected and (chunk := self._next_chunk()) is not None:
-            if not self._send(dealer, chunk):
-                self._put_back(chunk)
-                return True
-        return False
-
-    def _send(self, dealer: zmq.Socket[bytes], chunk: MessageChunk) -> bool:
+    def _send(self, chunk: MessageChunk) -> None:
         frames = chunk.frames()
-        try:
-            dealer.send_multipart(frames, zmq.NOBLOCK)
-        except zmq.Again:
-            return False
+        self._dialer.send(frames)
         self.sent_bytes += sum(map(len, frames))
-        return True
 
     def _mark_lost(self, reason: str) -> None:
         self.lost_reason = reason
@@ -306,26 +282,17 @@ class RelayServer(Mailbox):
         super().__init__(SERVER, inbox)
         self._on_rejected, self._num_rejected = on_rejected, 0
         self._peers: dict[str, _PeerQueue] = {}
-        public_key, secret_key = zmq.curve_keypair()
-        self._context = zmq.Context()
-        self._authenticator = ThreadAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", Admission(frozenset(agent_keys)))
-        self._router = _configure(self._context.socket(zmq.ROUTER))
-        self._router.curve_server, self._router.curve_secretkey = True, secret_key
-        self._router.router_handover = True
-        self._router.sndhwm = 0  # `WINDOW` bounds it
-        endpoint = f"{LOOPBACK}:{self._router.bind_to_random_port(f'tcp://{LOOPBACK}')}"
-        self.address = f"{endpoint}#{public_key.decode()}"  # host:port#key, for `ServerTransport`
+        _, secret = zmq.curve_keypair()
+        self._listener = Listener(zmq.Context(), RELAY, secret, frozenset(agent_keys).__contains__)
+        self._router: zmq.Socket[bytes] = self._listener.socket
+        self.address = self._listener.address  # host:port#key, for `ServerTransport`
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Close the port."""
         self._stop(self._thread)
-        self._router.close(linger=LINGER_MS)
-        self._authenticator.stop()
-        terminate(self._context)
+        self._listener.close()
 
     def _serve(self) -> None:
         poller = zmq.Poller()
@@ -336,7 +303,7 @@ class RelayServer(Mailbox):
             self._clear_wakeup()
             for identity, *frames in _receive_frames(self._router):
                 self.received_bytes += sum(map(len, frames))
-                origin = name_of_identity(identity)
+                origin = identity.decode(errors="replace")
                 try:
                     self._route(origin, self._checked_chunk(identity, origin, frames))
                 except BadMessage as error:
@@ -355,7 +322,7 @@ class RelayServer(Mailbox):
     def _checked_chunk(self, identity: bytes, origin: str, frames: list[bytes]) -> MessageChunk:
         """Decode a peer's chunk, or raise BadMessage if the peer may not send it."""
         chunk = decode_chunk(frames)
-        is_named = padded_identity(origin) == identity and len(origin.encode()) <= MAX_NAME_BYTES
+        is_named = origin.encode() == identity and identity[0] and len(identity) <= MAX_NAME_BYTES
         if chunk.kind == PEER_JOINED or (
             chunk.kind == HELLO and (origin == self.me or not is_named)
         ):
@@ -395,17 +362,8 @@ class RelayServer(Mailbox):
 
     def _send(self, name: str, chunk: MessageChunk) -> None:
         frames = chunk.frames()
-        self._router.send_multipart([padded_identity(name), *frames])
+        self._router.send_multipart([name.encode(), *frames])
         self.sent_bytes += sum(map(len, frames))
-
-
-def _configure(sock: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
-    sock.sndbuf = sock.rcvbuf = BUFFER_BYTES
-    sock.rcvhwm = 2 * WINDOW
-    sock.maxmsgsize = MAX_FRAME_BYTES
-    sock.linger = LINGER_MS
-    sock.heartbeat_ivl, sock.heartbeat_timeout = 5_000, 20_000  # TCP alone may miss a broken link
-    return sock
 
 
 def _receive_frames(sock: zmq.Socket[bytes]) -> Iterator[list[bytes]]:

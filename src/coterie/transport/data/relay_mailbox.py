@@ -231,10 +231,6 @@ class Mailbox:
         with self._lock:
             return self._outgoing.next_chunk()
 
-    def _put_back(self, chunk: MessageChunk) -> None:
-        with self._lock:
-            self._outgoing.urgent.appendleft(chunk)
-
     def _on_chunk(self, chunk: MessageChunk) -> None:
         with self._lock:
             if chunk.kind in (ACK, NACK):

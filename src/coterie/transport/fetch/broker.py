@@ -13,13 +13,14 @@ from contextlib import suppress
 from functools import partial
 
 import zmq
-from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import CoterieError, quoted
+from coterie.transport.connection.channels import FETCH
+from coterie.transport.connection.sockets import Listener, sender_key
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import name_of_agent
 from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder
+from coterie.transport.control.port_forwarder import PortForwarder
 from coterie.transport.fetch.endpoint import (
     Endpoint,
     Header,
@@ -39,15 +40,12 @@ class FetchBroker(Endpoint):
     def __init__(
         self, forwarder: PortForwarder, keys: CoordinatorKeys, admission: Admission
     ) -> None:
-        super().__init__(zmq.ROUTER)
+        self._listener = Listener(zmq.Context(), FETCH, keys.server_secret, admission.is_known)
+        super().__init__(self._listener.socket)
+        self.address = self._listener.address  # for clients on this machine
         self._admission = admission
         self._services: dict[str, tuple[Handler, ThreadPoolExecutor]] = {}
-        self._authenticator = ThreadAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", admission)
-        self._socket.curve_server, self._socket.curve_secretkey = True, keys.server_secret
-        self._socket.router_handover = True
-        forwarder.fetch_port = self._socket.bind_to_random_port(f"tcp://{LOOPBACK}")
+        forwarder.forward(FETCH, self.address)
         self._thread.start()
 
     def provide(self, service: str, handler: Handler) -> None:
@@ -60,7 +58,7 @@ class FetchBroker(Endpoint):
             header = Header.model_validate_json(head.bytes)
         except ValueError:
             return
-        sender, key = first.bytes, str(head.get("User-Id")).encode()
+        sender, key = first.bytes, sender_key(head)
         process = sender.partition(b"#")[0]
         name = name_of_agent(process)
         refusal = self._admission.refusal(process, key, time.monotonic())
@@ -90,4 +88,6 @@ class FetchBroker(Endpoint):
     def _on_close(self) -> None:
         for _, thread in self._services.values():
             thread.shutdown(wait=False, cancel_futures=True)
-        self._authenticator.stop()
+
+    def _disconnect(self) -> None:
+        self._listener.close(delivers=False)

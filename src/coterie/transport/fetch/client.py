@@ -11,16 +11,14 @@ from dataclasses import dataclass
 
 import zmq
 
+from coterie.transport.connection.channels import FETCH
+from coterie.transport.connection.dialer import Dialer
+from coterie.transport.connection.handshake import Handshake
+from coterie.transport.connection.locator import Locator
 from coterie.transport.control.channel import (
-    CONNECT_TIMEOUT_MS,
-    COORDINATOR_TIMEOUT_S,
-    RECONNECT_MS,
     make_identity,
 )
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.port_forwarder import FETCH_IDENTITY_BYTES
-from coterie.transport.control.tcp import connect
 from coterie.transport.fetch.endpoint import (
     Endpoint,
     FetchError,
@@ -30,13 +28,15 @@ from coterie.transport.fetch.endpoint import (
     to_frames,
 )
 
+PROVIDER_TIMEOUT_S = 120.0
+
 
 @dataclass
 class _Request:
     header: Header
     body: bytes
     response: Future[bytes]
-    wait_s: float
+    wait_s: float | None
     is_sent: bool = False
     waited_s: float = 0.0  # without a connection or a provider
 
@@ -48,31 +48,26 @@ class FetchClient(Endpoint):
     """
 
     def __init__(self, endpoint: str, key: JoinKey, name: str) -> None:
-        super().__init__(zmq.DEALER)
-        self.endpoint, self.name = endpoint, name
+        self._context, identity = zmq.Context(), f"{make_identity(name)}#{secrets.token_hex(8)}"
+        self._dialer = Dialer(self._context, FETCH, Locator.of(endpoint, key), identity.encode())
+        super().__init__(self._dialer.socket)
+        self.endpoint, self.name = self._dialer.locator.given, name
         self._requests: dict[int, _Request] = {}
         self._numbers = itertools.count(1)
         self._is_connected = self._is_refused = False
         self._last_tick_s = time.monotonic()
-        dealer, identity = self._socket, f"{make_identity(name)}#{secrets.token_hex(8)}"
-        dealer.identity = identity.encode().ljust(FETCH_IDENTITY_BYTES, b"\0")
-        dealer.curve_serverkey = key.server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.connect_timeout, dealer.reconnect_ivl = CONNECT_TIMEOUT_MS, RECONNECT_MS
-        self._handshakes = HandshakeMonitor(dealer)
-        self._readers[self._handshakes.socket] = self._on_handshake
-        connect(dealer, endpoint)
+        self._readers[self._dialer.monitor] = self._update_connection
         self._thread.start()
 
-    def request(
-        self, service: str, body: bytes, wait_s: float = COORDINATOR_TIMEOUT_S
-    ) -> Future[bytes]:
+    def request(self, service: str, body: bytes, wait_s: float | None = None) -> Future[bytes]:
         """Send a request without blocking.
 
         Args:
             service: The name that was passed to `FetchBroker.provide`.
             body: The request, which the provider's handler receives.
             wait_s: How long the run or the service may be absent. A slow response does not count.
+                By default, the request waits for as long as the run may exist, but only
+                `PROVIDER_TIMEOUT_S` for a service that a reachable run does not provide.
 
         Returns:
             The response. It raises `FetchError` if the handler has raised, and its subclass
@@ -92,21 +87,22 @@ class FetchClient(Endpoint):
     def _send(self, request: _Request) -> None:
         if self._is_connected and not request.is_sent:
             request.is_sent = True
-            frames = to_frames(request.header, request.body)
-            with suppress(zmq.Again):
-                self._socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+            self._dialer.send(to_frames(request.header, request.body))
 
-    def _on_handshake(self) -> None:
-        result = self._handshakes.read()
-        self._is_refused |= result is Handshake.KEY_REFUSED
-        if result in (Handshake.ACCEPTED, Handshake.DISCONNECTED):
-            self._is_connected = result is Handshake.ACCEPTED
-            for request in list(self._requests.values()):
-                request.is_sent = False
-            self._send_requests()
+    def _update_connection(self) -> None:
+        for result in self._dialer.update():
+            self._is_refused |= result is Handshake.KEY_REFUSED
+            if result in (Handshake.ACCEPTED, Handshake.DISCONNECTED):
+                self._is_connected = result is Handshake.ACCEPTED
+                for request in list(self._requests.values()):
+                    request.is_sent = False
+                self._send_requests()
 
     def _on_message(self) -> None:
-        head, *frames = self._socket.recv_multipart(copy=False)
+        try:
+            head, *frames = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
+        except zmq.Again:  # The connection has just been replaced.
+            return
         header, body = Header.model_validate_json(head.bytes), join_body(frames)
         if header.kind == "response":
             self._finish(header.number, body)
@@ -117,16 +113,21 @@ class FetchClient(Endpoint):
 
     def _on_tick(self) -> None:
         before_s, self._last_tick_s = self._last_tick_s, time.monotonic()
+        self._update_connection()
+        locator = self._dialer.locator
         for number, request in list(self._requests.items()):
-            if not request.is_sent:
+            if request.is_sent:
+                continue
+            if request.wait_s is not None or self._is_connected or not locator.has_met:
                 # A long pause of this process says nothing about the provider.
                 request.waited_s += min(self._last_tick_s - before_s, 1.0)
-                if self._is_refused or request.waited_s > request.wait_s:
-                    self._finish(number, self._failure(request.header))
+            limit_s = PROVIDER_TIMEOUT_S if request.wait_s is None else request.wait_s
+            if self._is_refused or locator.is_gone or request.waited_s > limit_s:
+                self._finish(number, self._failure(request.header))
         self._send_requests()
 
     def _failure(self, header: Header) -> FetchError:
-        run = f"The run at {self.endpoint}"
+        run = f"The run at {self._dialer.locator.endpoint}"
         if self._is_refused:
             return FetchError(f"{run} refused this agent's key. Use the run's join.key file.")
         problem = f"provides no {header.service}" if self._is_connected else "does not respond"
@@ -143,3 +144,7 @@ class FetchClient(Endpoint):
     def _on_close(self) -> None:
         for number in list(self._requests):
             self._finish(number, ProviderUnavailable("This agent has left the run."))
+
+    def _disconnect(self) -> None:
+        self._dialer.close(delivers=False)
+        self._context.destroy(linger=0)

@@ -15,10 +15,9 @@ import zmq
 from pydantic import BaseModel
 
 from coterie.errors import CoterieError
+from coterie.transport.connection.dialer import TICK_S
 
 FRAME_BYTES = 1 << 18  # A ping has to wait for the frame that is being sent.
-PING_MS, PING_TIMEOUT_MS = 2_000, 30_000
-TICK_S = 0.25
 
 
 class FetchError(CoterieError):
@@ -52,12 +51,8 @@ def join_body(frames: list[zmq.Frame]) -> bytes:
 class Endpoint(ABC):
     """Uses a socket from one thread only, because ZeroMQ sockets are not thread-safe."""
 
-    def __init__(self, socket_type: int) -> None:
-        self._context = zmq.Context()
-        self._socket = self._context.socket(socket_type)
-        self._socket.sndhwm = self._socket.rcvhwm = 0  # Callers limit their open requests.
-        self._socket.maxmsgsize = 2 * FRAME_BYTES
-        self._socket.heartbeat_ivl, self._socket.heartbeat_timeout = PING_MS, PING_TIMEOUT_MS
+    def __init__(self, zmq_socket: zmq.Socket[bytes]) -> None:
+        self._socket = zmq_socket
         self._readers: dict[Any, Callable[[], None]] = {self._socket: self._on_message}
         self._calls = deque[Callable[[], object]]()
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
@@ -73,7 +68,7 @@ class Endpoint(ABC):
         self._call_soon(lambda: None)
         self._thread.join()
         self._on_close()
-        self._context.destroy(linger=0)
+        self._disconnect()
         self._wakeup_reader.close()
         self._wakeup_writer.close()
 
@@ -107,3 +102,6 @@ class Endpoint(ABC):
 
     @abstractmethod
     def _on_close(self) -> None: ...
+
+    @abstractmethod
+    def _disconnect(self) -> None: ...

@@ -6,7 +6,6 @@ import threading
 from typing import Any
 
 import zmq
-import zmq.asyncio
 
 MAX_WAIT_S = 5.0  # longer than any socket lingers
 
@@ -19,10 +18,3 @@ def terminate(context: zmq.Context[Any]) -> None:
     thread = threading.Thread(target=zmq.Context.term, args=(context,), daemon=True)
     thread.start()
     thread.join(MAX_WAIT_S)
-
-
-class AsyncContext(zmq.asyncio.Context):
-    """A context whose `destroy` ends with `terminate`."""
-
-    def term(self) -> None:
-        terminate(self)

@@ -21,6 +21,7 @@ class Handshake(Enum):
     KEY_REFUSED = auto()
     WRONG_LISTENER = auto()  # it has another key, or speaks another protocol
     DISCONNECTED = auto()
+    RUN_GONE = auto()  # its port has refused for so long that the run cannot exist any more
 
 
 class HandshakeMonitor:
@@ -42,15 +43,19 @@ class HandshakeMonitor:
             # The default address contains a file descriptor, which a closed socket may have had.
             f"inproc://monitor-{uuid.uuid4()}",
         )
+        self._blocking = zmq.Socket.shadow(self.socket.underlying)  # also if it is asynchronous
         self._num_failures = 0  # in a row
 
     def read(self) -> Handshake:
         """Read the next event."""
-        return self._interpret(zmq.utils.monitor.recv_monitor_message(self.socket))
+        return self._interpret(zmq.utils.monitor.recv_monitor_message(self._blocking))
 
-    async def next(self) -> Handshake:
-        """Await the next event of a `zmq.asyncio` socket."""
-        return self._interpret(await zmq.utils.monitor.recv_monitor_message(self.socket))
+    def read_waiting(self) -> list[Handshake]:
+        """Read the events that have arrived, without blocking."""
+        events = []
+        while self._blocking.poll(0):
+            events.append(self.read())
+        return events
 
     def _interpret(self, message: Mapping[str, Any]) -> Handshake:
         event = message["event"]

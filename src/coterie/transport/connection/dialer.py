@@ -1,0 +1,142 @@
+"""Keeps a client connected to a run, through outages and changes of either side's address."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import zmq
+
+from coterie.machine.addresses import borrowed_socket, is_own_address
+from coterie.transport.connection import sockets, tcp
+from coterie.transport.connection.channels import Channel
+from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
+from coterie.transport.connection.locator import Locator
+from coterie.transport.connection.silence import RUN_SILENCE_S, read_tcp_state, silence_limit_s
+
+RECONNECT_MS = 200
+TICK_S = 0.25
+HANDSHAKE_ROUND_TRIPS = 3  # of the greeting and of CURVE
+
+
+class Dialer:
+    """A DEALER socket that reconnects for as long as its run may exist.
+
+    The thread that uses `socket` calls `update` when `monitor` is readable, and soon after
+    `next_check_s`. Messages that are under way when a connection breaks may be lost.
+    `server_public` is the key of a service that does not have the run's.
+    """
+
+    def __init__(
+        self,
+        context: zmq.Context[Any],
+        channel: Channel,
+        locator: Locator,
+        identity: bytes,
+        server_public: bytes = b"",
+    ) -> None:
+        self.locator, self._channel = locator, channel
+        self.is_connected = False
+        self.num_connections = 0
+        self.round_trip_s = 0.0
+        self.socket = dealer = sockets.make_socket(context, zmq.DEALER, channel)
+        key = locator.key
+        sockets.use_client_keys(dealer, server_public or key.server_public, key.agent_secret)
+        dealer.identity, dealer.reconnect_ivl = identity, RECONNECT_MS
+        dealer.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
+        self._handshakes = HandshakeMonitor(dealer, on_connection=self._on_connection)
+        self.monitor = self._handshakes.socket
+        self._service = "" if locator.is_direct else channel.service
+        self._connection: tuple[int, Any] | None = None  # its descriptor and its own address
+        self._opened_s = self.next_check_s = 0.0
+        self._is_refused = self._was_gone = False
+        self._num_stuck = 0
+        self._dial()
+        locator.add(self)
+
+    def update(self) -> list[Handshake]:
+        """Repair the connection if necessary, and return what has happened since the last call."""
+        events = [self._record(event) for event in self._handshakes.read_waiting()]
+        if time.monotonic() >= self.next_check_s:
+            self.next_check_s = time.monotonic() + TICK_S
+            events += [] if self._is_refused else map(self._record, self._check())
+        return [event for event in events if event is not Handshake.PENDING]
+
+    def send(self, frames: Sequence[Any]) -> None:
+        """Queue a message without blocking. It is discarded if the key was refused."""
+        with suppress(zmq.Again):
+            self.socket.send_multipart(frames, zmq.NOBLOCK, copy=False)
+
+    def close(self, delivers: bool = True) -> None:
+        """Disconnect, by default after sending what is queued."""
+        self.locator.remove(self)
+        self.socket.disable_monitor()
+        self.monitor.close(linger=0)
+        self.socket.close(linger=sockets.LINGER_MS if delivers else 0)
+
+    def _record(self, event: Handshake) -> Handshake:
+        if event is Handshake.ACCEPTED:
+            self.is_connected = True
+            self.num_connections += 1
+            self.round_trip_s = (time.monotonic() - self._opened_s) / HANDSHAKE_ROUND_TRIPS
+            self._is_broken()  # The kernel's round trip is more exact.
+            self.locator.record_contact(self._connection[1][0] if self._connection else "")
+        elif event is Handshake.DISCONNECTED:
+            self.is_connected, self._connection, self._dialed_s = False, None, time.monotonic()
+        elif event is Handshake.KEY_REFUSED:
+            self._is_refused = True
+        return event
+
+    def _check(self) -> list[Handshake]:
+        if self._is_broken():
+            self._redial()
+            return [Handshake.DISCONNECTED]
+        was_gone, self._was_gone = self._was_gone, self.locator.is_gone and not self.is_connected
+        if self._was_gone and not was_gone:
+            return [Handshake.RUN_GONE]
+        if not self.is_connected and (self._endpoint != self.locator.endpoint or self._is_stuck()):
+            self._redial()
+        return []
+
+    def _is_stuck(self) -> bool:
+        """Check for a request for a service that takes too long, since ZeroMQ never times it."""
+        if not self._service or self._connection is not None:
+            return False
+        limit_s = silence_limit_s(self.round_trip_s, RUN_SILENCE_S)
+        is_late = time.monotonic() - self._dialed_s > limit_s * (1 + self._num_stuck % 4)
+        self._num_stuck += is_late  # Some attempts get more time, in case the link is very slow.
+        return is_late or self.locator.found_s > self._dialed_s
+
+    def _is_broken(self) -> bool:
+        if self._connection is None:
+            return False
+        descriptor, own_address = self._connection
+        with suppress(OSError), borrowed_socket(descriptor) as connection:
+            # ZeroMQ may have closed the descriptor, and another socket may have its number.
+            if connection.getsockname() == own_address and (state := read_tcp_state(connection)):
+                self.round_trip_s = state.round_trip_s
+                if state.remaining_s(RUN_SILENCE_S) < 0:
+                    return True
+        return not is_own_address(own_address)
+
+    def _on_connection(self, descriptor: int) -> None:
+        self._opened_s = time.monotonic()
+        with suppress(OSError), borrowed_socket(descriptor) as connection:  # It may be closed.
+            if connection.family in (socket.AF_INET, socket.AF_INET6):
+                self._connection = descriptor, connection.getsockname()
+            if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+                connection.setsockopt(socket.IPPROTO_TCP, option, self._channel.max_unsent_bytes)
+
+    def _dial(self) -> None:
+        self._endpoint, self._dialed_s = self.locator.endpoint, time.monotonic()
+        self._url = tcp.connect(self.socket, self._endpoint, self._service)
+
+    def _redial(self) -> None:
+        with suppress(zmq.ZMQError):  # ZeroMQ forgets an endpoint after an error of the protocol.
+            self.socket.disconnect(self._url)
+        self._handshakes.read_waiting()  # These events belong to the former connection.
+        self.is_connected, self._connection = False, None
+        self._dial()
