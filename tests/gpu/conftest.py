@@ -43,4 +43,4 @@ def gpu():
     with pytest.MonkeyPatch.context() as monkeypatch:
         yield EmulatedGpu(monkeypatch)
     emulated_device.state().has_failed = False
-    emulated_device.configure()
+    EmulatedGpu(monkeypatch).configure()

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import JobError
+from coterie.machine.devices import Devices
 from coterie.machine.doctor import (
     CHECKS,
     GIB,
@@ -83,11 +84,18 @@ PROBLEMS: list[tuple[dict[str, Any], str, str, str]] = [
     ({"achieved_cores": 2.0}, "warning", "obtained only 2.00 of the", "neighbours"),
     ({"has_nvidia_smi": True}, "warning", "lists no GPU", "nvidia-smi"),
     (
-        {"machine": GPU_BOX, "has_nvidia_smi": True, "versions": versions(torch="2.13.0+cpu")},
+        {"machine": GPU_BOX, "has_nvidia_smi": True},
         "warning",
-        "NVIDIA T4 is not used",
+        "built without CUDA, so it does not use the GPU NVIDIA T4",
         "CUDA build",
     ),
+    (
+        {"machine": GPU_BOX, "devices": Devices(build="CUDA 13.0", problem="The driver is old.")},
+        "warning",
+        "cannot use the GPU NVIDIA T4 (The driver is old)",
+        "update the driver",
+    ),
+    ({"devices": Devices(build="ROCm 7.1")}, "warning", "AMD's GPU", "update the driver"),
     ({"shm_bytes": 64 * 1024**2}, "warning", "/dev/shm has only 0.1 GiB", "--shm-size"),
     ({"can_throttle": False}, "note", "pause between steps", "root"),
 ]
@@ -116,7 +124,7 @@ def test_every_check_can_find_something() -> None:
         {"versions": versions(torch="2.10.0a0+gitf00", pyzmq="26.0.0", numpy="10.0")},
         {"machine": replace(BOX, quota_cores=4.0)},
         {"machine": replace(BOX, affinity_cores=3), "reported_cores": 64},
-        {"machine": GPU_BOX, "has_nvidia_smi": True},
+        {"machine": GPU_BOX, "has_nvidia_smi": True, "devices": Devices("cuda", GPU_BOX.gpus)},
         {"versions": versions(torch="2.13.0+cpu")},
         {"shm_bytes": None},
         {"disk_free_bytes": GIB},
@@ -155,7 +163,7 @@ def test_the_text_contains_facts_then_findings() -> None:
 
 
 def test_as_dict_is_json() -> None:
-    facts = replace(GOOD, machine=GPU_BOX)
+    facts = replace(GOOD, machine=GPU_BOX, devices=Devices("cuda", GPU_BOX.gpus))
     data = json.loads(json.dumps(Diagnosis(facts, diagnose(facts)).as_dict()))
     assert data["healthy"] is True
     assert data["cores"] == 4

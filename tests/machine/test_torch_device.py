@@ -9,7 +9,7 @@ import torch
 
 from coterie.errors import JobError
 from coterie.machine import torch_device
-from coterie.machine.resources import visible_gpus
+from coterie.machine.devices import visible_gpus
 from coterie.machine.torch_device import best_device, device_free_bytes, device_time_s
 from tests.support.stand_in_gpu import TOTAL_BYTES, USED_BYTES, stand_in_gpu
 

@@ -161,8 +161,9 @@ def _backend_functions(kind: str) -> dict[str, Any]:
             "synchronize": tuple,
             "recommended_max_memory": lambda: TOTAL_BYTES,
             "driver_allocated_memory": lambda: USED_BYTES,
+            "current_allocated_memory": lambda: USED_BYTES,
         }
-    properties = SimpleNamespace(uuid="1", has_fp64=True, total_memory=TOTAL_BYTES)
+    properties = SimpleNamespace(name="Stand-in", uuid="1", has_fp64=True, total_memory=TOTAL_BYTES)
     return common | {
         "default_generators": (generator,),
         "manual_seed_all": generator.manual_seed,
@@ -173,7 +174,8 @@ def _backend_functions(kind: str) -> dict[str, Any]:
         "get_device_properties": lambda device=None: properties,
         "mem_get_info": lambda device=None: (TOTAL_BYTES - USED_BYTES, TOTAL_BYTES),
         "memory_reserved": lambda device=None: USED_BYTES,
-        "max_memory_reserved": lambda device=None: USED_BYTES,
+        "memory_allocated": lambda device=None: USED_BYTES,
+        "max_memory_allocated": lambda device=None: USED_BYTES,
     }
 
 
@@ -199,6 +201,7 @@ def stand_in_gpu(kind: str = "cuda") -> Iterator[pytest.MonkeyPatch]:
         patch.setattr(GpuTensor, "device", torch.device(kind, 0))
         for each in ("cuda", "mps", "xpu"):
             patch.setattr(GpuTensor, f"is_{each}", each == kind)
+        patch.setattr(torch.backends.mps, "is_macos_or_newer", lambda major, minor: major <= 14)
         patch.setattr(torch.cuda, "_lazy_init", lambda: None)
         patch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device(kind))
         stream = SimpleNamespace(is_capturing=bool)

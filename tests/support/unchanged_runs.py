@@ -70,7 +70,13 @@ class UnchangedRuns:
                 num_killed = sum(each.exitcode == -signal.SIGKILL for each in processes)
                 while found and len(processes) < num_agents + min(num_restarts, num_killed):
                     name = f"agent-{len(processes)}"
-                    join = [*shlex.split(found[1]), "--name", name, "--root", SCRIPTS]
+                    join = [
+                        *shlex.split(found[1]),
+                        "--name",
+                        name,
+                        "--root",
+                        self._script[0].parent,
+                    ]
                     processes.append(self._fork(log.with_stem(name), "coterie.cli", *join, *THREAD))
             assert up.exitcode == 0, log.read_text()
         finally:

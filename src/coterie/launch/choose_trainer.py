@@ -29,8 +29,8 @@ from coterie.launch.early_imports import fork_server_for, stop_fork_server
 from coterie.launch.result import RunResult
 from coterie.launch.script_mode import pin_script_mode
 from coterie.launch.split_choice import is_split
+from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.memory_limit import limit_environment
-from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch, reuse_freed_memory
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
@@ -69,6 +69,7 @@ def launch(
     """
     if job.federation is not None:
         raise JobError(unsupported("federation/train"))
+    _announce_device(job)
     job = _resolve_auto_values(job)
     _check_backup(job)
     check_named_code(job)
@@ -95,6 +96,15 @@ def launch(
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def _announce_device(job: Job) -> None:
+    if job.engine.kind != "local" or job.agents.local == 0:
+        return
+    is_alone = job.agents.local in ("auto", 1) and not job.agents.remote and job.script is None
+    if is_alone and may_use_gpu():  # It probably trains here, so no child needs to ask PyTorch.
+        import_torch("coterie.machine.torch_device")
+    announce_device()
 
 
 def _check_backup(job: Job) -> None:

@@ -14,8 +14,8 @@ from coterie.machine.addresses import (
     listen_on,
     split_host_port,
 )
+from coterie.machine.devices import visible_gpus
 from coterie.machine.interfaces import reachable_hosts
-from coterie.machine.resources import visible_gpus
 
 ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
 

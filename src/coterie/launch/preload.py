@@ -61,13 +61,13 @@ def preload(workload: str, source: Path | str, *overrides: str) -> str:
     """Import what the agents need, and return why they must not be forked, or ""."""
     from coterie.config.job import load_job
     from coterie.launch.early_imports import workload_of
-    from coterie.machine.resources import visible_gpus
+    from coterie.machine.devices import may_use_gpu
     from coterie.machine.torch_internals import defer_compiler
 
     defer_compiler()
     for module in AGENT_MODULES:
         importlib.import_module(module)
-    if visible_gpus():  # Other libraries may query the GPUs, of which each agent gets its own.
+    if may_use_gpu():  # Other libraries may query the GPUs, of which each agent gets its own.
         return ""
     if workload == "job_file":
         workload, source = workload_of(load_job(Path(source), overrides))

@@ -1,7 +1,8 @@
 """Checks whether this machine can run agents well.
 
 `gather_facts` examines the machine; each check is a pure function from these facts to its
-findings. Nothing here imports torch: versions come from package metadata.
+findings. Nothing here imports torch: versions come from package metadata, and a child process asks
+PyTorch for its devices.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import re
 import shutil
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Literal
@@ -21,8 +22,9 @@ from typing import Any, Literal
 import psutil
 
 from coterie.machine.addresses import listen_on, parse_listen_address
+from coterie.machine.devices import Devices, find_devices, unused_gpu_problem
 from coterie.machine.interfaces import InterfaceAddress, own_addresses
-from coterie.machine.resources import Gpu, MachineResources, achieved_cores, read_resources
+from coterie.machine.resources import MachineResources, achieved_cores, read_resources
 from coterie.machine.throttle import can_throttle
 
 Severity = Literal["error", "warning", "note"]
@@ -84,6 +86,7 @@ class MachineFacts:
     python: str
     versions: Mapping[str, str | None]  # by package; None: not installed
     addresses: tuple[InterfaceAddress, ...] = ()
+    devices: Devices = field(default_factory=Devices)  # those that PyTorch can use
 
 
 @dataclass(frozen=True)
@@ -152,6 +155,7 @@ def gather_facts(listen: str, runs: Path, spin_s: float) -> MachineFacts:
         python=platform.python_version(),
         versions={name: _version(name) for name in LOWEST_VERSIONS},
         addresses=tuple(own_addresses()),
+        devices=find_devices(),
     )
 
 
@@ -258,19 +262,14 @@ def _check_memory_and_cores(facts: MachineFacts) -> Iterator[HealthFinding]:
 
 
 def _check_gpus(facts: MachineFacts) -> Iterator[HealthFinding]:
-    if facts.has_nvidia_smi and not facts.machine.gpus:
+    if facts.has_nvidia_smi and not (facts.machine.gpus or facts.devices.gpus):
         yield HealthFinding(
             "warning",
             "nvidia-smi is installed but lists no GPU",
             "run nvidia-smi to see the driver's error; start the container with its GPUs",
         )
-    torch = facts.versions.get("torch")
-    if facts.machine.gpus and torch is not None and torch.endswith("+cpu"):
-        yield HealthFinding(
-            "warning",
-            f"torch {torch} is built without CUDA, so {facts.machine.gpus[0].name} is not used",
-            "install a CUDA build of torch, see pytorch.org/get-started",
-        )
+    if problem := unused_gpu_problem(facts.devices, facts.machine.gpus):
+        yield HealthFinding("warning", *problem)
 
 
 def _check_container(facts: MachineFacts) -> Iterator[HealthFinding]:
@@ -307,8 +306,8 @@ def _describe(facts: MachineFacts) -> dict[str, str]:
         f"{facts.achieved_cores:.2f} obtained, psutil reports {facts.reported_cores}",
         "memory": f"{_gib(machine.memory_available_bytes)} available "
         f"of {_gib(machine.memory_limit_bytes)}",
-        "gpus": ", ".join(map(_describe_gpu, machine.gpus))
-        or "none from NVIDIA (--self-test also finds Apple and Intel GPUs)",
+        "gpus": ", ".join(gpu.describe() for gpu in machine.gpus or facts.devices.gpus) or "none",
+        "device": facts.devices.describe(),
         "disk": f"{_gib(facts.disk_free_bytes)} free for {facts.runs}",
         "/dev/shm": "none" if facts.shm_bytes is None else _gib(facts.shm_bytes),
         "addresses": ", ".join(f"{a.host} ({a.interface}, {a.kind})" for a in facts.addresses)
@@ -318,10 +317,6 @@ def _describe(facts: MachineFacts) -> dict[str, str]:
         "python": facts.python,
         "libraries": ", ".join(installed) or "none",
     }
-
-
-def _describe_gpu(gpu: Gpu) -> str:
-    return gpu.name if gpu.memory_bytes is None else f"{gpu.name} {_gib(gpu.memory_bytes)}"
 
 
 def _gib(num_bytes: int) -> str:

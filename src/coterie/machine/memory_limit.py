@@ -12,14 +12,8 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from coterie.errors import JobError
-from coterie.machine.resources import (
-    MEMORY_FRACTION,
-    ROOT,
-    gpus,
-    memory_available_bytes,
-    read_text,
-    visible_gpus,
-)
+from coterie.machine.devices import find_devices, visible_gpus
+from coterie.machine.resources import MEMORY_FRACTION, ROOT, memory_available_bytes, read_text
 
 LIMIT_VARIABLE = "COTERIE_MEMORY_BYTES"
 MIN_BYTES = 10**6  # A smaller number lacks its unit.
@@ -54,8 +48,9 @@ def own_limit_bytes() -> int | None:
 
 def agent_memory_bytes(limit: int | None, num_agents: int) -> int:
     """Return the memory of each agent that this machine would start, without importing torch."""
-    num_gpus = len(visible_gpus())
-    sizes = [gpu.memory_bytes for gpu in gpus() if gpu.memory_bytes] if num_gpus else []
+    num_gpus = max(1, len(visible_gpus()))  # Agents on other kinds of GPU share the first one.
+    used = find_devices().gpus[: min(num_gpus, max(1, num_agents))]
+    sizes = [gpu.memory_bytes for gpu in used if gpu.memory_bytes]
     num_sharing = -(-num_agents // num_gpus) if sizes else num_agents
     return share_bytes(limit, min(sizes) if sizes else memory_available_bytes(), num_sharing)
 

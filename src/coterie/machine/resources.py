@@ -16,7 +16,6 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path, PurePosixPath
 
 import psutil
@@ -25,7 +24,6 @@ from coterie.errors import CoterieError
 
 ROOT = Path("/")
 DEVICE_VARIABLE = "COTERIE_DEVICE"
-VISIBLE_GPUS_VARIABLE = "CUDA_VISIBLE_DEVICES"
 NVIDIA_SMI_TIMEOUT_S = 20.0  # a sleeping driver takes seconds to respond
 MIB = 1024**2
 MEMORY_FRACTION = 0.8  # of a machine's free memory that a run uses, for all its agents together
@@ -53,6 +51,12 @@ class Gpu:
 
     name: str
     memory_bytes: int | None
+
+    def describe(self) -> str:
+        """Return the name with the memory."""
+        return (
+            f"{self.name} {self.memory_bytes / 2**30:.1f} GiB" if self.memory_bytes else self.name
+        )
 
 
 @dataclass(frozen=True)
@@ -177,7 +181,7 @@ def memory_available_bytes(root: Path = ROOT) -> int:
 
 
 def gpus() -> tuple[Gpu, ...]:
-    """Return the GPUs that `nvidia-smi` lists.
+    """Return the GPUs that `nvidia-smi` lists, whether or not PyTorch can use them.
 
     >>> all(gpu.name for gpu in gpus())
     True
@@ -198,20 +202,6 @@ def gpus() -> tuple[Gpu, ...]:
 def requested_device(environment: Mapping[str, str] = os.environ) -> str:
     """Return the type of device that the user has chosen, or "" to use the best one."""
     return environment.get(DEVICE_VARIABLE, "").strip().lower()
-
-
-def visible_gpus(environment: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """Return the CUDA identifiers of the GPUs that child processes may use.
-
-    >>> visible_gpus({"CUDA_VISIBLE_DEVICES": "2,3"}), visible_gpus({"CUDA_VISIBLE_DEVICES": "-1"})
-    (('2', '3'), ())
-    """
-    if requested_device(environment) not in ("", "cuda"):
-        return ()
-    value = environment.get(VISIBLE_GPUS_VARIABLE)
-    if value is None:
-        return tuple(map(str, range(len(gpus()))))
-    return tuple(takewhile(lambda name: name and name != "-1", map(str.strip, value.split(","))))
 
 
 def achieved_cores(seconds: float = 0.3) -> float:

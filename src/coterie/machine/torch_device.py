@@ -7,6 +7,7 @@ import functools
 import logging
 import re
 import time
+import warnings
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import chain
@@ -17,8 +18,10 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.machine.devices import Devices
+from coterie.machine.host_copies import to_device
 from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
-from coterie.machine.resources import DEVICE_VARIABLE, memory_available_bytes, requested_device
+from coterie.machine.resources import DEVICE_VARIABLE, Gpu, memory_available_bytes, requested_device
 
 _LOGGER = logging.getLogger(__name__)
 # Wrong paths are the script's errors.
@@ -35,14 +38,34 @@ def best_device() -> str:
     """
     if (wanted := requested_device()) == "cpu":
         return wanted
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
-    found = accelerator.type if accelerator else "cpu"
+    found = _available_device()
     if wanted not in ("", found):
         raise JobError(
             f"{DEVICE_VARIABLE} is {wanted!r:.40}, but PyTorch offers no such type of device here. "
             f"Unset the variable, or set it to {' or '.join(sorted({'cpu', found}))}."
         )
     return found
+
+
+def _available_device() -> str:
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    return accelerator.type if accelerator else "cpu"
+
+
+def query_devices() -> Devices:
+    """Describe the accelerators that PyTorch offers. This starts their driver."""
+    versions = {"ROCm": torch.version.hip, "CUDA": torch.version.cuda}
+    build = next((f"{name} {version}" for name, version in versions.items() if version), "")
+    with warnings.catch_warnings(record=True) as caught:  # An old driver causes only a warning.
+        warnings.simplefilter("always")
+        kind = _available_device()
+    if kind == "cpu":
+        return Devices(build=build, problem=str(caught[0].message) if caught else "")
+    if kind not in ("cuda", "xpu"):  # Apple's GPU shares main memory.
+        return Devices(kind, (Gpu("Apple GPU" if kind == "mps" else kind, None),))
+    backend = _backend(kind)
+    cards = map(backend.get_device_properties, range(backend.device_count()))
+    return Devices(kind, tuple(Gpu(card.name, card.total_memory) for card in cards), build)
 
 
 def has_float64(device: str | torch.device) -> bool:
@@ -55,6 +78,8 @@ def has_float64(device: str | torch.device) -> bool:
 
 def has_bfloat16(device: str) -> bool:
     """Return whether a device is an accelerator that reports hardware support for bfloat16."""
+    if _backend(device) is torch.mps:  # Metal has had the type since macOS 14.
+        return bool(torch.backends.mps.is_macos_or_newer(14, 0))
     is_supported = getattr(_backend(device), "is_bf16_supported", None)
     return bool(is_supported and is_supported(including_emulation=False))
 
@@ -80,7 +105,7 @@ def _warn_of_float64(device: str) -> None:
 def move_tensor(tensor: Tensor, device: str | torch.device) -> Tensor:
     """Move data to a device, and convert float64 to float32 if the device requires it."""
     must_narrow = tensor.dtype == torch.float64 and not has_float64(device)
-    return (tensor.float() if must_narrow else tensor).to(device)
+    return to_device(tensor.float() if must_narrow else tensor, device)
 
 
 def free_bytes(device: str) -> int:
@@ -94,15 +119,15 @@ def free_bytes(device: str) -> int:
 
 
 def device_free_bytes(device: str) -> int:
-    """Return the memory of a device that no process uses."""
+    """Return the memory of a device that no process uses. This process can reuse its own cache."""
     backend = _backend(device)
     if backend is torch.cpu:
         return memory_available_bytes()
     if backend is torch.mps:  # It shares main memory, of which Metal grants only a part.
         granted_bytes = torch.mps.recommended_max_memory() - used_bytes(device)
-        return max(0, min(granted_bytes, memory_available_bytes()))
+        return max(0, min(granted_bytes, memory_available_bytes() + _cached_bytes(device)))
     try:
-        return int(backend.mem_get_info(device)[0])
+        return int(backend.mem_get_info(device)[0]) + _cached_bytes(device)
     except RuntimeError:
         if backend is not torch.xpu:  # Some of Intel's GPUs cannot report their free memory.
             raise
@@ -110,12 +135,19 @@ def device_free_bytes(device: str) -> int:
 
 
 def used_bytes(device: str) -> int:
-    """Return the memory of a device that this process uses."""
+    """Return the memory of a device that this process uses, without its allocator's cache."""
     if (backend := _backend(device)) is torch.cpu:
         return psutil.Process().memory_info().rss
     if backend is torch.mps:
-        return torch.mps.driver_allocated_memory()
-    return int(backend.memory_reserved(device))
+        return torch.mps.current_allocated_memory()
+    return int(backend.memory_allocated(device))
+
+
+def _cached_bytes(device: str) -> int:
+    backend = _backend(device)
+    is_mps = backend is torch.mps
+    held_bytes = torch.mps.driver_allocated_memory() if is_mps else backend.memory_reserved(device)
+    return max(0, int(held_bytes) - used_bytes(device))
 
 
 def peak_bytes(device: str) -> int:
@@ -123,8 +155,8 @@ def peak_bytes(device: str) -> int:
     if (backend := _backend(device)) is torch.cpu:
         return peak_resident_bytes()
     if backend is torch.mps:  # It records no peak, but it keeps freed memory in its cache.
-        return used_bytes(device)
-    return int(backend.max_memory_reserved(device))
+        return torch.mps.driver_allocated_memory()
+    return int(backend.max_memory_allocated(device))
 
 
 def empty_cache() -> None:

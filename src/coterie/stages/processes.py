@@ -16,8 +16,9 @@ from typing import Any
 
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import RestartCounter, describe_exit
+from coterie.machine.devices import gpu_environment, visible_gpus
 from coterie.machine.parent_process import die_with_parent
-from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
+from coterie.machine.resources import granted_cores
 from coterie.transport.control.keys import JoinKey
 
 MAX_PAUSE_S = 30.0  # the longest delay before a restart
@@ -72,7 +73,7 @@ def share_machine(commands: Mapping[str, ReplicaCommand]) -> dict[str, ReplicaCo
     for index, (name, command) in enumerate(commands.items()):
         environment = {"OMP_NUM_THREADS": str(num_threads)}
         if gpus:
-            environment[VISIBLE_GPUS_VARIABLE] = gpus[index % len(gpus)]
+            environment |= gpu_environment([gpus[index % len(gpus)]])
         shared[name] = replace(command, environment={**environment, **command.environment})
     return shared
 

@@ -12,7 +12,6 @@ import pytest
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.processes.local_processes import LocalAgents
 from coterie.machine.child_process import kill_and_wait
-from coterie.machine.resources import VISIBLE_GPUS_VARIABLE
 
 
 @pytest.mark.parametrize(
@@ -26,15 +25,15 @@ def test_each_of_several_agents_sees_one_gpu(
     def popen(*_: Any, env: dict[str, str], **__: Any) -> None:
         environments.append(env)
 
-    monkeypatch.setenv(VISIBLE_GPUS_VARIABLE, "2,3")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
     monkeypatch.setattr(subprocess, "Popen", popen)
     parts = {part: CallableRef(call=f"m:{part}") for part in ("model", "train", "test")}
     job = Job(
         name="x", task=TaskSpec(**parts), optimizer=CallableRef(call="torch.optim:SGD"), batch=8,
         until={"epochs": 1.0}, agents={"local": num_agents},
     )  # fmt: skip
-    LocalAgents(job, tmp_path, "127.0.0.1:1", os.getpid()).start()
-    assert [env[VISIBLE_GPUS_VARIABLE] for env in environments] == seen
+    LocalAgents(job, tmp_path, "127.0.0.1:1", os.getpid(), gpus=("2", "3")).start()
+    assert [env["CUDA_VISIBLE_DEVICES"] for env in environments] == seen
 
 
 @pytest.mark.processes

@@ -104,11 +104,13 @@ def evaluate(
 
 def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Path) -> Report:
     from coterie.data.sources import DataSource
+    from coterie.machine.devices import announce_device
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source
     from coterie.serving.outputs.evaluate_file import evaluate_file
 
     source = Source.find(f"{run}/{options.task}" if options.task else run, runs)
+    announce_device(options.device)
     trained = load_trained(
         source, options.step, device=options.device or None, model=options.model or None
     )

@@ -82,9 +82,11 @@ class ModelOptions:
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
         """Load the trained model together with its preprocessing."""
+        from coterie.machine.devices import announce_device
         from coterie.serving.loading.open import open_model
 
         warn_if_newer_run(source, runs)
+        announce_device(self.device)
         return open_model(
             source,
             self.step,

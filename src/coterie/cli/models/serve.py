@@ -70,6 +70,7 @@ def serve(
             options.check_several()
         for package in PACKAGES:
             require_package(package, "coterie serve")
+        from coterie.machine.devices import announce_device
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
         from coterie.serving.http.server import serving_health_checks
@@ -83,6 +84,7 @@ def serve(
             for each in source if options.wait else ():
                 wait_until(partial(_has_weights, each, options.step, runs), f"weights in {each}")
             found = sources.find_sources(source, runs)
+            announce_device(options.device)
             names = [options.name or each.name for each in found]
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,

@@ -80,6 +80,7 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
 @contextmanager
 def open_on_agents(name: str, options: SplitOptions, runs: Path) -> Iterator[LanguageModel]:
     """Yield a language model for one user, whose agents end with the context."""
+    from coterie.machine.devices import announce_device
     from coterie.serving.loading.source import Source
     from coterie.serving.stages.generation_service import GenerationService
     from coterie.stages.open_pool import open_pool
@@ -90,6 +91,7 @@ def open_on_agents(name: str, options: SplitOptions, runs: Path) -> Iterator[Lan
 
     warn_if_newer_run(name, runs)
     source = Source.find(name, runs)
+    announce_device(options.device)
     pool = _pool_settings(options, source)
     service = GenerationService(source, options.step, options.use_keys, max_running=1)
     settings = replace(_split_settings(options, source), on_change=tell)

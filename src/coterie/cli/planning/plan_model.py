@@ -128,8 +128,9 @@ def _check(options: ModelPlanOptions, has_cluster: bool, serves: bool) -> None:
 
 def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     from coterie.machine.device_speed import measure_speed
+    from coterie.machine.devices import visible_gpus
     from coterie.machine.memory_limit import agent_memory_bytes, parse_size
-    from coterie.machine.resources import granted_cores, visible_gpus
+    from coterie.machine.resources import granted_cores
     from coterie.machine.torch_device import best_device
     from coterie.model_split import StageMachine
     from coterie.planner.split.memory import PROCESS_BYTES

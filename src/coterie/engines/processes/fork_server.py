@@ -25,7 +25,12 @@ from coterie.machine.signals import drain, wake_on_signals
 
 MAX_REQUEST_BYTES = 1 << 20
 # No import reads these variables, so they may differ between the server and its children.
-LATE_VARIABLES = ("COTERIE_", "CUDA_VISIBLE_DEVICES", "TORCHINDUCTOR_CACHE_DIR")
+LATE_VARIABLES = (
+    "COTERIE_",
+    "CUDA_VISIBLE_DEVICES",
+    "HIP_VISIBLE_DEVICES",
+    "TORCHINDUCTOR_CACHE_DIR",
+)
 
 
 @dataclass(frozen=True)

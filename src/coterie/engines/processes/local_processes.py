@@ -35,8 +35,9 @@ from coterie.machine.child_process import (
     kill_with_descendants,
     last_log_line,
 )
+from coterie.machine.devices import gpu_environment, visible_gpus
 from coterie.machine.memory_limit import limit_environment
-from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
+from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import THROTTLED_FRACTION as THROTTLED_FRACTION
 from coterie.machine.throttle import (
     DutyCycle,
@@ -139,7 +140,7 @@ class LocalAgents(AgentSupervisor):
         is_single = int(self.job.agents.local) + self.job.agents.spares == 1
         if is_single or not self.gpus:
             return {}
-        return {VISIBLE_GPUS_VARIABLE: self.gpus[index % len(self.gpus)]}
+        return gpu_environment([self.gpus[index % len(self.gpus)]])
 
     def _start_agent(self, name: str, throttle: Throttle | None) -> StartedProcess:
         beside_option = f"{self.launcher_pid}@{_duty_cycle(throttle).fraction}"

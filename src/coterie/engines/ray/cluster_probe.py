@@ -37,7 +37,8 @@ from coterie.machine.addresses import (
     local_address,
     split_host_port,
 )
-from coterie.machine.resources import granted_cores, visible_gpus
+from coterie.machine.devices import visible_gpus
+from coterie.machine.resources import granted_cores
 
 AccessReply = Literal["accepted", "refused", "silent"]
 

@@ -29,6 +29,7 @@ from coterie.scripts.adapters.ddp_batches import global_loader
 from coterie.scripts.adapters.ddp_loop import DdpLoop
 from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.unsupported import COLLECTIVES, refuse
+from coterie.tasks.datasets.samples import to_device
 
 TORCH = Library("torch", (2, 0))
 MAX_METRIC_VALUES = 50_000  # in one collective, which passes through the coordinator
@@ -214,6 +215,8 @@ class LocalModel(DistributedDataParallel):
     train = nn.Module.train
 
     def forward(self, *inputs: Any, **options: Any) -> Any:
+        if self.device_ids:
+            inputs, options = to_device((inputs, options), self.device)
         return self.module(*inputs, **options)
 
     def join(self, *_: object, **__: object) -> AbstractContextManager[None]:
@@ -224,13 +227,20 @@ class LocalModel(DistributedDataParallel):
 
 
 def _wrap_model(
-    world: _World, _: Original, ddp: Any, module: nn.Module, *_a: Any, **_o: Any
+    world: _World,
+    _: Original,
+    ddp: Any,
+    module: nn.Module,
+    device_ids: Sequence[object] | None = None,
+    *_a: Any,
+    **_o: Any,
 ) -> None:
     kind = type(ddp)
     is_plain = kind is DistributedDataParallel
     ddp.__class__ = LocalModel if is_plain else type(kind.__name__, (kind, LocalModel), {})
     nn.Module.__init__(ddp)
     ddp.module, ddp.device = module, next(module.parameters()).device
+    ddp.device_ids = [ddp.device.index] if device_ids and ddp.device.type != "cpu" else None
     world.loop.models.append(module)
     world.loop.numbering.install()
 

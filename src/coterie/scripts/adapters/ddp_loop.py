@@ -175,9 +175,11 @@ class DdpLoop:
         optimizers = self.optimizers.newest(self.models)
         twins = [twin_of(optimizer) for optimizer in optimizers]
         model = self.models[0] if len(self.models) == 1 else nn.ModuleList(self.models)
+        me.keeps_device = True
         shared: SharedLoader
         _, shared, *prepared = me.prepare(model, loader, *twins, accumulate=num)
         shared.keep_plain_batches()
+        shared.moves_batches = False
         for triple in zip(optimizers, twins, prepared, strict=True):
             self.optimizers.redirect(*triple)
         sizes = LoaderSizes(sampler.rank_batch_size, num, len(cast(Any, loader.dataset)))

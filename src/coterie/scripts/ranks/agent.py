@@ -17,8 +17,8 @@ from coterie.config.user_code import shipped_code_advice
 from coterie.errors import EXIT_FAILED, quoted
 from coterie.machine.addresses import host_of
 from coterie.machine.device_speed import measure_flops
+from coterie.machine.devices import visible_gpus
 from coterie.machine.memory_limit import release_freed_memory
-from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_device import empty_cache, used_bytes
 from coterie.scripts.ranks.backend.choice import describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings

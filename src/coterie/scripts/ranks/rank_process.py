@@ -17,7 +17,7 @@ import psutil
 from pydantic import TypeAdapter
 
 from coterie.errors import EXIT_FAILED
-from coterie.machine.resources import VISIBLE_GPUS_VARIABLE
+from coterie.machine.devices import gpu_environment
 from coterie.scripts.ranks.contract import RankSetup
 from coterie.scripts.user_loop.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
@@ -44,7 +44,7 @@ def torchrun_environment(setup: RankSetup, slot: RankSlot, num_nodes: int) -> di
         "TORCHELASTIC_RESTART_COUNT": setup.network.attempt - 1,
     }
     if slot.gpus:
-        variables[VISIBLE_GPUS_VARIABLE] = ",".join(slot.gpus)
+        variables |= gpu_environment(slot.gpus)
     elif setup.device == "cpu":  # Otherwise, each rank of Trainer or Accelerate trains alone.
         variables["ACCELERATE_USE_CPU"] = "true"
     return {name: str(value) for name, value in variables.items()}

@@ -25,6 +25,7 @@ from coterie.former_names import with_former_attributes
 from coterie.machine.atomic_file import atomic_write
 from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import best_device, device_for
+from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.scripts.user_loop.drawn_batches import DrawnSamples, drawn_loader
 from coterie.scripts.user_loop.gradient_accumulation import (
@@ -52,6 +53,7 @@ class ScriptAgent(ABC):
 
     name: str
     things: PreparedObjects | None = None
+    keeps_device = False  # whether a model on the CPU is there by the script's choice
 
     def __init__(self) -> None:
         self._registered = RegisteredState()
@@ -206,7 +208,7 @@ class ScriptAgent(ABC):
         self.things = replace(
             prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
         )
-        self._model_device = device_for(self.things.model, best_device())
+        self._model_device = self._choose_device(self.things.model)
         self.things.model.to(self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start
@@ -216,6 +218,11 @@ class ScriptAgent(ABC):
         if isinstance(samples := loader.dataset, DrawnSamples):
             replacements[id(loader)] = samples.as_function(replacements.get(id(loader), loader))
         return tuple(replacements.get(id(thing), thing) for thing in things)
+
+    def _choose_device(self, model: nn.Module) -> str:
+        own = device_of(model)
+        is_chosen = self.keeps_device or own.type not in ("cpu", "meta")
+        return str(own) if is_chosen else device_for(model, best_device())
 
     def batches(self, get_batch: Callable[..., Any], batch_size: int) -> DataLoader[Any]:
         """Wrap a function that draws random batches, so that `prepare` takes it as the loader.

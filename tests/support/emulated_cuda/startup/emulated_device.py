@@ -113,6 +113,7 @@ def _add_devices(torch):
     cuda._exchange_device = cuda._maybe_exchange_device = exchange
     cuda.device_count = cuda.random.device_count = lambda: len(_cards or _visible_cards())
     cuda.get_device_properties = properties
+    torch.version.hip = "7.1" if os.environ.get("EMULATED_ROCM") else None
 
 
 def _add_streams(torch):
