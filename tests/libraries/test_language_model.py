@@ -27,7 +27,6 @@ from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.packing import count_labels
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
-from coterie.tasks import fine_tuning as task
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.libraries import tiny_models
@@ -120,7 +119,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     )
     (tmp_path / "chats.jsonl").write_text("".join(f"{json.dumps(each)}\n" for each in records))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(task, "fastest_dtype", lambda device: torch.float32)
+    monkeypatch.setenv("COTERIE_PRECISION", "float32")
     return tmp_path
 
 

@@ -96,9 +96,10 @@ class LanguageModelSpec(JobSection):
     it."""
     lora: LoraSpec | None = LoraSpec()
     """The rank or the settings of the LoRA adapter. With `null`, all weights are trained."""
-    precision: Literal["auto", "float32", "bfloat16"] = "auto"
-    """The precision of the computation. With `auto`, each agent measures which is faster on its
-    device. Trained weights are always kept in float32."""
+    precision: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
+    """The precision of the computation. With `auto`, a GPU uses bfloat16 if it has that type, and
+    otherwise float16 with loss scaling. A CPU uses bfloat16 only if it is measured to be faster.
+    Trained weights are always kept in float32."""
     stages: Annotated[int, Field(strict=True, ge=1)] | None = None
     """The number of agents among which the model's layers are split. By default, a model is split
     only if it does not fit into the memory of one agent."""

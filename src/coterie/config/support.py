@@ -623,10 +623,10 @@ _DETERMINISTIC = _group(
     ),
     Restriction(
         "precision",
-        "`task.precision: auto`",
-        "Its choice depends on measurements.",
+        "`task.precision: auto` or `float16`",
+        "The first depends on the device, and the loss scale of the second on earlier steps.",
         "Set it to `float32` or `bfloat16`.",
-        applies=lambda job: getattr(job.task, "precision", "") == "auto",
+        applies=lambda job: getattr(job.task, "precision", "") in ("auto", "float16"),
     ),
     _setting("baselines", "Their length depends on measurements."),
     Restriction(

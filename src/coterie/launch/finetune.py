@@ -235,10 +235,12 @@ def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list
 def response_before(job: Job, prepared: FinetuningJob) -> str:
     """Return the base model's response, and free its memory for training."""
     from coterie.llm.model import load_base
+    from coterie.machine.precision import tuned_dtype
     from coterie.machine.torch_device import best_device
 
     assert isinstance(job.task, LanguageModelSpec)
-    model = load_base(job.task, job.root).to(best_device())
+    device = best_device()
+    model = load_base(job.task, job.root, tuned_dtype(job.task.precision, device), device)
     text = _respond(model, prepared)
     del model
     _free_memory()

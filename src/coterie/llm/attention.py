@@ -18,7 +18,8 @@ from coterie.machine.torch_modules import device_of
 PLAIN, PACKED, PROBED = "sdpa", "coterie_packed", "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
-TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1}  # of the largest logit
+# These are fractions of the largest logit.
+TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
 
 
 def is_packed(model: nn.Module) -> bool:

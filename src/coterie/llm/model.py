@@ -22,8 +22,13 @@ from coterie.llm.seeds import named_seed
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
 
 
-def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = torch.float32) -> Any:
-    """Load a job's base model on the CPU, in evaluation mode.
+def load_base(
+    spec: LanguageModelSpec,
+    root: str | Path,
+    dtype: torch.dtype = torch.float32,
+    device: str = "cpu",
+) -> Any:
+    """Load a job's base model in evaluation mode.
 
     Raises:
         JobError: If the model cannot be loaded, or is not the one that the job has pinned.
@@ -31,13 +36,14 @@ def load_base(spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype = to
     name, revision = locate(spec, root, with_weights=True)
     config = load_config(name, revision, spec.trust_remote_code)
     if quantization_of(config.to_dict()) and can_load_compactly(base := ModelSource.of(spec, root)):
-        return load_quantized(base, dtype, is_compact=spec.lora is not None)
+        return load_quantized(base, dtype, is_compact=spec.lora is not None).to(device)
     check_unchanged(spec, root)
     model = load_model(
         name,
         model_class(config, spec.model_version),
         revision=revision,
         dtype=dtype,
+        device=device,
         trust_remote_code=spec.trust_remote_code,
     )
     check_text_model(model, spec.model)

@@ -34,7 +34,7 @@ from coterie.llm.model import (
     load_base_tokenizer,
 )
 from coterie.llm.packing import count_labels
-from coterie.machine.precision import fastest_dtype, is_slow
+from coterie.machine.precision import dtype_name, is_slow, training_dtype
 from coterie.machine.torch_device import best_device
 from coterie.machine.torch_modules import eval_mode
 from coterie.runs.signature import InputTensor, Signature
@@ -100,9 +100,7 @@ class LanguageModel:
     @cached_property
     def dtype(self) -> torch.dtype:
         """The precision in which this machine computes."""
-        if self.spec.precision == "auto":
-            return fastest_dtype(best_device())
-        return torch.bfloat16 if self.spec.precision == "bfloat16" else torch.float32
+        return training_dtype(self.spec.precision, best_device())
 
     def build(self) -> nn.Module:
         """Create a model on this machine's device. Models with LoRA share their frozen weights."""
@@ -124,7 +122,7 @@ class LanguageModel:
         return self._load(self.dtype).requires_grad_(False)
 
     def _load(self, dtype: torch.dtype) -> nn.Module:
-        model: Any = load_base(self.spec, self.root, dtype).to(best_device())
+        model: Any = load_base(self.spec, self.root, dtype, best_device())
         self.check_tokens(len(model.get_input_embeddings().weight))
         check_causal(model, self.spec.model)
         enable_packing(model)
@@ -200,8 +198,8 @@ class LanguageModel:
         if not is_slow(torch.device(best_device()), self.dtype):
             return self._notes
         slow = (
-            "`task.precision` is bfloat16, in which this device trains many times more slowly "
-            "than in float32. Set it to `auto`."
+            f"`task.precision` is {dtype_name(self.dtype)}, in which this device trains many times "
+            "more slowly than in float32. Set it to `auto`."
         )
         return (*self._notes, slow)
 

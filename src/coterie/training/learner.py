@@ -36,6 +36,7 @@ from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
+from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_state import (
     check_optimizer_kind,
     followed_by,
@@ -109,6 +110,7 @@ class ModelLearner:
         self.accumulating_task = setup.task if isinstance(setup.task, AccumulatingTask) else None
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
+        self._loss_scale = LossScale()
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
     @property
@@ -358,9 +360,7 @@ class ModelLearner:
             if not self.batch_weight:  # the batch has no targets
                 return 0.0
         if self.accumulating_task is not None:
-            return sum(
-                map(self._backward, self.accumulating_task.partial_losses(self.model, batch))
-            )
+            return self._accumulate_gradient(self.accumulating_task, batch)
         loss = self.task.loss(self.model, batch)
         self.batch_weight = mean_weight(loss, self.batch_weight)
         loss = self.keras_parts.total_loss(loss)
@@ -368,9 +368,18 @@ class ModelLearner:
             self.follow_script()
         return self._backward(loss)
 
-    def _backward(self, loss: Tensor) -> float:
+    def _accumulate_gradient(self, task: AccumulatingTask, batch: Batch) -> float:
+        def backward(scale: float = 1.0) -> float:
+            losses = task.partial_losses(self.model, batch)
+            return sum(map(functools.partial(self._backward, scale=scale), losses))
+
+        if isinstance(task, LanguageModel) and task.dtype == torch.float16:
+            return self._loss_scale.backward(self.trained.parameters, backward)
+        return backward()
+
+    def _backward(self, loss: Tensor, scale: float = 1.0) -> float:
         value = finite_value(loss, self.num_steps + 1)
-        loss.backward()  # type: ignore[no-untyped-call]
+        (loss if scale == 1 else loss * scale).backward()  # type: ignore[no-untyped-call]
         return value
 
     def count_step(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import inspect
 import logging
 from collections.abc import Callable, Collection
@@ -36,20 +37,25 @@ def load_model(
     *,
     new_weights: Callable[[Any], Collection[str]] | None = None,
     needs_head: bool = True,
+    device: str = "cpu",
     **options: Any,
 ) -> Any:
-    """Load a model on the CPU, in evaluation mode and without unpickling.
+    """Load a model in evaluation mode and without unpickling.
 
     Args:
         source: A folder or a Hub ID.
         auto_class: The name of a class of transformers. The default is the saved architecture.
         new_weights: Given the model, it names the weights that will be trained from scratch.
         needs_head: If false, a model whose head is missing is returned without it.
+        device: The device that holds the model.
         **options: Arguments of `from_pretrained`, such as `revision` and `dtype`.
 
     Raises:
         JobError: If the model cannot be loaded, or a weight is missing or has the wrong shape.
     """
+    # This spares main memory a copy of the model. transformers needs Accelerate for it.
+    if device.startswith("cuda") and importlib.util.find_spec("accelerate"):
+        options["device_map"] = device
     model, report = read_model(_model_class(source, auto_class), source, **options)
     if Path(source, ADAPTER_FILE).is_file():
         report = _check_embedded_adapter(model, Path(source), report)
@@ -62,7 +68,7 @@ def load_model(
     if not new and (unused := [n for n in report["unexpected_keys"] if ".pooler." not in f".{n}"]):
         text = "%s does not use %d of the tensors in %s, such as %s."
         _logger.warning(text, type(model).__name__, len(unused), source, min(unused))
-    return model.eval()
+    return model.eval() if device == "cpu" or "device_map" in options else model.to(device).eval()
 
 
 def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[Any, dict[str, Any]]:

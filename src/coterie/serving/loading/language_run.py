@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from coterie.config.language_model import LanguageModelSpec
@@ -23,25 +24,30 @@ from coterie.llm.model import (
 from coterie.llm.quantized_files import packed_weights
 from coterie.llm.stored_layout import stored_quantization
 from coterie.llm.template_options import Options, bind_options
+from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
 from coterie.serving.loading.source import Source
 from coterie.training.serialization import find_difference
 
 
-def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Module:
-    """Load a run's base model in float32, and give it the trained adapter or weights."""
-    return with_trained(source, load_run_base(source), weights)
+def build_language_model(source: Source, weights: Mapping[str, Tensor], device: str) -> nn.Module:
+    """Load a run's base model, and give it the trained adapter or weights."""
+    return with_trained(source, load_run_base(source, device), weights)
 
 
-def load_run_base(source: Source) -> nn.Module:
-    """Load a run's base model in float32, with the values that it had during training."""
+def load_run_base(source: Source, device: str) -> nn.Module:
+    """Load a run's base model with the values that it had during training.
+
+    As in training, a GPU holds frozen weights in the job's precision, and trained ones in float32.
+    """
     spec, root = spec_and_root(source)
-    model: nn.Module = load_base(spec, root)
+    dtype = torch.float32 if spec.lora is None else tuned_dtype(spec.precision, device)
+    model: nn.Module = load_base(spec, root, dtype, device)
     if spec.lora is not None:
         # The adapter has learned to correct the quantised weights, not the original ones.
         for weight, bits in quantized_bits(model, spec.bits).items():
-            weight.data = rounded(weight.data, bits)
+            weight.data = rounded(weight.data, bits).to(dtype)
     return model
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -211,6 +212,19 @@ def load(
     return trained.module
 
 
+@contextmanager
+def reporting_full_device() -> Iterator[None]:
+    """Turn a GPU that has no room for a model into a `JobError`."""
+    try:
+        yield
+    except torch.OutOfMemoryError as error:
+        raise JobError(
+            f"The model does not fit into the GPU's memory ({quoted(error):.200}). Use the device "
+            "cpu, or split the model with `coterie serve --stages`."
+        ) from error
+
+
+@reporting_full_device()
 def load_trained(
     source: Source,
     step: str | int = BEST,
@@ -220,7 +234,7 @@ def load_trained(
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
-        module = move_to_device(_load_pretrained(source, device), device)
+        module = move_to_device(_load_pretrained(source, usable_device(device)), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step, read_weights)
     signature = source.signature() or Signature()
@@ -232,7 +246,7 @@ def load_trained(
         module = load_weights(built_by_user(model, source), weights)
         remove_actions(module)  # an earlier `load` may have filled the same module
     elif isinstance(source.spec, LanguageModelSpec):
-        module = build_language_model(source, weights)
+        module = build_language_model(source, weights, usable_device(device))
     elif source.spec is None or _is_anonymous(source.spec):
         raise JobError(
             f"It is not known which model the weights in {source.path} belong to. Name the "
@@ -244,10 +258,9 @@ def load_trained(
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
 
 
-def _load_pretrained(source: Source, device: str | None) -> Any:
-    if source.is_adapter:
-        return open_adapter(source.path)
-    return load_pretrained(source.path, is_on_cpu=str(device or best_device()) == "cpu")
+def _load_pretrained(source: Source, device: str) -> Any:
+    load_folder = open_adapter if source.is_adapter else load_pretrained
+    return load_folder(source.path, device)
 
 
 def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:
@@ -309,11 +322,27 @@ def read_stored(
     return stored, weights
 
 
+def usable_device(device: str | None) -> str:
+    """Return the named device or else the best one, or raise `JobError` if it is unavailable."""
+    if device is None or device == "":
+        return best_device()
+    with _device_errors(device):
+        torch.empty(0, device=device)
+    return str(device)
+
+
 def move_to_device(module: nn.Module, device: str | None) -> nn.Module:
     """Move a module to a device, or raise `JobError` if the device is unavailable."""
+    with _device_errors(target := device or device_for(module, best_device())):
+        return module.to(target)
+
+
+@contextmanager
+def _device_errors(device: str) -> Iterator[None]:
     try:
-        return module.to(device or device_for(module, best_device()))
-    except (RuntimeError, AssertionError, TypeError) as error:
+        with reporting_full_device():
+            yield
+    except (RuntimeError, AssertionError, TypeError, ImportError) as error:
         raise JobError(
             f"torch cannot use the device {device!r} here ({quoted(error):.200}). Choose another, "
             "such as cpu."

@@ -18,6 +18,8 @@ from coterie.serving.loading.load import (
     move_to_device,
     read_stored,
     read_weights,
+    reporting_full_device,
+    usable_device,
 )
 from coterie.serving.loading.open import describe_language_model
 from coterie.serving.loading.pretrained import load_adapter_base
@@ -25,6 +27,7 @@ from coterie.serving.loading.source import Source
 from coterie.serving.models.language_model import LanguageModel
 
 
+@reporting_full_device()
 def open_adapters(
     sources: Sequence[Source], step: str, device: str | None, use: Mapping[str, Any]
 ) -> LanguageModel:
@@ -33,7 +36,7 @@ def open_adapters(
     The sources must have different names. One of them may be the base model itself.
     """
     folder = common_base(sources).folder
-    base = _load_base(sources, folder, device)
+    base = _load_base(sources, folder, usable_device(device))
     base.config.name_or_path = str(folder)  # Unlike a Hub ID, it gives the revision's tokenizer.
     adapters = [_read_adapter(source, step, base) for source in sources]
     base = move_to_device(base, device)
@@ -50,13 +53,13 @@ def open_adapters(
     return models[0].with_others(models[1:])
 
 
-def _load_base(sources: Sequence[Source], folder: Path, device: str | None) -> Any:
-    """Load the base model as a run does if there is one, since runs compute in float32."""
+def _load_base(sources: Sequence[Source], folder: Path, device: str) -> Any:
+    """Load the base model as a run does if there is one, since its job sets the precision."""
     source = min(sources, key=lambda each: (not each.is_run, not each.is_adapter))
     if source.is_run:
-        return load_run_base(source)
+        return load_run_base(source, device)
     if source.is_adapter:
-        return load_adapter_base(source.path, folder)
+        return load_adapter_base(source.path, folder, device=device)
     return load_trained(source, device=device).module
 
 

@@ -19,32 +19,52 @@ from coterie.llm.description import TEXT_CLASS, model_class
 from coterie.llm.quantized import quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.skeleton import empty_model
+from coterie.machine.precision import dtype_name, pretrained_dtype
 from coterie.serving.models.sentence_embeddings import has_pooling
 
 
-def load_pretrained(folder: Path, is_on_cpu: bool) -> Any:
+def load_pretrained(folder: Path, device: str) -> Any:
     """Load a whole model. On a GPU, the kernels of its own format run a quantized one."""
-    if is_on_cpu and (source := _compact_source(folder)):
+    if device == "cpu" and (source := _compact_source(folder)):
         return load_quantized(source, torch.float32).eval()
     # Some embedding models still name the architecture with which they were pretrained.
-    return load_model(folder, needs_head=not has_pooling(folder))
+    needs_head = not has_pooling(folder)
+    dtype = _dtype_on(device, folder) if needs_head else "auto"
+    return load_model(folder, needs_head=needs_head, dtype=dtype, device=device)
 
 
-def open_adapter(folder: Path, *, is_compact: bool = True) -> Any:
+def open_adapter(folder: Path, device: str = "cpu", *, is_compact: bool = True) -> Any:
     """Load an adapter on the class of its base model that it was trained on."""
-    return load_adapter_folder(folder, partial(load_adapter_base, folder, is_compact=is_compact))
+    load_base = partial(load_adapter_base, folder, is_compact=is_compact, device=device)
+    return load_adapter_folder(folder, load_base)
 
 
 def load_adapter_base(
-    folder: Path, base: Path, dtype: Any = "auto", is_compact: bool = True
+    folder: Path, base: Path, dtype: Any = "auto", is_compact: bool = True, device: str = "cpu"
 ) -> Any:
     """Load the base model of the adapter in `folder`, without that adapter."""
     version = adapter_version(folder, base)
     if source := _compact_source(base):
         source = replace(source, model_version=version)
-        is_plain = is_compact and dtype == "auto"  # Frozen weights cannot be loaded into.
-        return load_quantized(source, torch.float32, is_compact=is_plain)
-    return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype)
+        if not (is_compact and dtype == "auto"):  # Frozen weights cannot be loaded into.
+            return load_quantized(source, torch.float32, is_compact=False)
+        return load_quantized(source, pretrained_dtype(source.config.get("dtype"), device))
+    dtype = _dtype_on(device, base) if dtype == "auto" else dtype
+    return load_model(base, TEXT_CLASS if version == 1 else None, dtype=dtype, device=device)
+
+
+def _dtype_on(device: str, folder: Path) -> Any:
+    """Return the type in which a device loads a model, or "auto" for that of its files.
+
+    Only language models are converted, because generation notices if float16 overflows.
+    """
+    if device == "cpu":
+        return "auto"
+    config = load_config(folder).to_dict()
+    stored = config.get("dtype")
+    dtype = pretrained_dtype(stored, device)
+    is_kept = stored in (None, dtype_name(dtype)) or quantization_of(config)
+    return "auto" if is_kept or language_source(folder) is None else dtype
 
 
 def adapter_version(folder: Path, base: Path) -> int | None:

@@ -24,7 +24,8 @@ from coterie.llm.generation.request import GenerationError
 from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
-from coterie.machine.torch_device import device_free_bytes, empty_cache, has_bfloat16, used_bytes
+from coterie.machine.precision import pretrained_dtype
+from coterie.machine.torch_device import device_free_bytes, empty_cache, used_bytes
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.stages.generation.shard_runner import choose_shard_runner
@@ -189,6 +190,4 @@ class GenerationStage:
 
 
 def _compute_dtype(source: ModelSource, bits: int, device: str) -> torch.dtype:
-    """Compute in bfloat16 on a GPU if the model was made for it. Most CPUs are slow in 16 bits."""
-    is_narrow = bits <= 16 and source.config.get("dtype") == "bfloat16"
-    return torch.bfloat16 if is_narrow and has_bfloat16(device) else torch.float32
+    return pretrained_dtype(source.config.get("dtype"), device) if bits <= 16 else torch.float32

@@ -23,7 +23,7 @@ from coterie.llm.packing import count_labels, input_length, pack
 from coterie.llm.size import trained_layout
 from coterie.llm.skeleton import empty_model
 from coterie.llm.stored_layout import stored_groups
-from coterie.machine.precision import fastest_dtype
+from coterie.machine.precision import training_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names
 from coterie.shards.split_size import split_size
@@ -50,7 +50,8 @@ class SplitLanguageModel:
         self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
         self.allows_compression = spec.precision != "float32" and not job.exact
         self.warnings: Sequence[str] = self.data.examples.notes
-        if spec.precision == "bfloat16" and job.agents.local:  # This device may be slow in it.
+        self.scales_loss = spec.precision in ("auto", "float16")
+        if spec.precision.endswith("16") and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
         self._can_pack = traits_of(source).can_pack
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
@@ -114,9 +115,8 @@ class SplitLanguageModel:
         spec = _spec_of(job)
         # The agent's owner has accepted the job, so only the job can allow a model's code.
         source = ModelSource.from_json({**values, "trust_remote_code": spec.trust_remote_code})
-        dtype = torch.bfloat16 if spec.precision == "bfloat16" else torch.float32
-        if spec.precision == "auto" and device != "cpu":
-            dtype = fastest_dtype(device)
+        is_plain = spec.precision == "auto" and device == "cpu"  # as the planner assumes
+        dtype = torch.float32 if is_plain else training_dtype(spec.precision, device)
         options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
         return build_shard(source, shard, open_weights(source), options)
 

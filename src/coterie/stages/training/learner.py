@@ -18,6 +18,7 @@ from typing import Any
 
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.llm.seeds import named_seed, private_random_state
+from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
 from coterie.stages.training.calls import Result, run_all
 from coterie.stages.training.codecs import EXACT
@@ -26,6 +27,7 @@ from coterie.stages.training.placement import Placement
 from coterie.stages.training.state import save_stage
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask
+from coterie.training.loss_scale import LossScale
 from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
@@ -60,6 +62,7 @@ class SplitLearner:
         self._pipelines: Pipelines | None = None
         self._cause = "first plan"  # of the next plan
         self._codec: str | None = None  # It is chosen again after each split and evaluation.
+        self._loss_scale = LossScale()
         self._unsaved_s = self.snapshot_s = 0.0
         self._lost_at_s: float | None = None
         self.num_losses, self.longest_pause_s = 0, 0.0
@@ -122,14 +125,20 @@ class SplitLearner:
         with private_random_state(), initial_seed(named_seed(step.seed, step.number)):
             # A replayed step must augment its samples in the same way.
             batches = self._task.micro_batches(step.indices, self._micro_tokens)
-        loss, norm = await pipelines.compute_gradient(batches, f"{step.seed}/{step.number}", codec)
+        seed, is_scaled = f"{step.seed}/{step.number}", self._task.scales_loss
+        for scale in self._loss_scale.candidates() if is_scaled else [1.0]:
+            loss, norm = await pipelines.compute_gradient(batches, seed, codec, scale)
+            if math.isfinite(norm) or not math.isfinite(loss):
+                break
+            await pipelines.discard_gradient()
         for name, value in (("loss", loss), ("gradient norm", norm)):
             if not math.isfinite(value):
                 raise NonFiniteError(
                     f"The {name} is {value} at step {step.number}. Lower the learning rate, or "
-                    "check the data for invalid samples."
+                    "check the data for invalid samples." + f" {FLOAT16_REMEDY}" * is_scaled
                 )
-        await pipelines.apply_gradient(step.groups, norm, self._task.max_grad_norm)
+        self._loss_scale.accept(scale)
+        await pipelines.apply_gradient(step.groups, norm, self._task.max_grad_norm, scale)
         return loss, time.perf_counter() - began_s
 
     async def _current_codec(self, pipelines: Pipelines) -> str:

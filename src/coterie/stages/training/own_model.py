@@ -32,6 +32,7 @@ class SplitOwnModel:
 
     max_grad_norm: float | None = None
     allows_compression = False  # the codecs are made for the hidden states of language models
+    scales_loss = False
     warnings: Sequence[str] = ()
 
     def __init__(self, job: Job) -> None:

@@ -209,6 +209,11 @@ class TrainingStage:
         self._held.optimizer.zero_grad()
         release_freed_memory()
 
+    @_of_current_plan
+    def discard_gradient(self, request: Message) -> None:
+        """Forget a gradient that has overflowed."""
+        self._held.optimizer.zero_grad()
+
     def _gradients(self) -> list[Tensor]:
         return [each.grad for each in self._held.parameters.values() if each.grad is not None]
 

@@ -54,27 +54,39 @@ class Pipelines:
         )
 
     async def compute_gradient(
-        self, batches: Sequence[StageBatch], seed: str, codec: str = EXACT
+        self, batches: Sequence[StageBatch], seed: str, codec: str = EXACT, loss_scale: float = 1.0
     ) -> tuple[float, float]:
-        """Leave the gradient of the mean loss on all stages, and return the loss and that norm."""
-        loss = await self._run(batches, {"trains": True, "codec": codec}, seed)
+        """Return the mean loss and its gradient's norm. Stages keep the scaled gradient."""
+        loss = await self._run(batches, {"trains": True, "codec": codec}, seed, loss_scale)
         if len(self.replicas) > 1:
             await run_all(map(sum_gradients, zip(*self.replicas, strict=True)))
         norms = await run_all(stage.call("gradient_norm") for stage in self.replicas[0])
-        return loss, math.hypot(*(each.values["norm"] for each in norms))
+        return loss / loss_scale, math.hypot(*(each.values["norm"] for each in norms)) / loss_scale
+
+    async def discard_gradient(self) -> None:
+        """Remove the gradient from all stages."""
+        await run_all(stage.call("discard_gradient") for stage in self.stages)
 
     async def apply_gradient(
-        self, groups: Sequence[Mapping[str, Any]], norm: float, max_norm: float | None
+        self,
+        groups: Sequence[Mapping[str, Any]],
+        norm: float,
+        max_norm: float | None,
+        loss_scale: float = 1.0,
     ) -> None:
         """Clip the gradient, and step every optimizer with the hyperparameters in `groups`."""
         scale = 1.0 if max_norm is None else min(1.0, max_norm / (norm + CLIP_EPSILON))
-        tensors = {"groups": packed(groups)}
-        await run_all(stage.call("step", {"scale": scale}, tensors) for stage in self.stages)
+        values, tensors = {"scale": scale / loss_scale}, {"groups": packed(groups)}
+        await run_all(stage.call("step", values, tensors) for stage in self.stages)
 
     async def _run(
-        self, batches: Sequence[StageBatch], values: Mapping[str, Any], seed: str
+        self,
+        batches: Sequence[StageBatch],
+        values: Mapping[str, Any],
+        seed: str,
+        loss_scale: float = 1.0,
     ) -> float:
-        shared = {**values, "divisor": sum(batch.weight for batch in batches) or 1.0}
+        shared = {**values, "divisor": (sum(batch.weight for batch in batches) or 1.0) / loss_scale}
         trains_embedding = self.trains_embedding and values["trains"]
         schedules = [_Schedule(replica, trains_embedding) for replica in self.replicas]
         assigned = assign([len(batch.inputs) for batch in batches], self.shares)

@@ -75,6 +75,7 @@ class SplitTask(Protocol):
     max_grad_norm: float | None
     trains_embedding: bool
     allows_compression: bool
+    scales_loss: bool  # whether a stage may compute in float16
     warnings: Sequence[str]
 
     def __init__(self, job: Job) -> None: ...
