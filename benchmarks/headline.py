@@ -19,10 +19,13 @@ from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.common.report import Row, make_parser, progress, select
+from benchmarks.sync.slow_links import link_of
 
 PEERS = "--peers-python"
+SLOW_LINKS = f"--strategy auto --seeds 2 --arms ours ddp powersgd torchft {PEERS}"
 BENCHMARKS = {
-    "sync.slow_links": f"--strategy auto --seeds 2 --arms ours ddp powersgd torchft {PEERS}",
+    "sync.slow_links": SLOW_LINKS,
+    "sync.slow_links.40ms": f"--mbit 100 --round-trip-ms 40 {SLOW_LINKS}",
     "training.own_loop": "--repeats 2 --pairs 0",
     "faults.recovery": (
         "--parts kills peers --kills 6 --seeds 0 --steps 900 "
@@ -41,12 +44,13 @@ LABELS = {
 
 
 def result_file(folder: Path, name: str) -> Path:
-    return folder / f"{name.rpartition('.')[2]}.headline.json"
+    return folder / f"{name.partition('.')[2]}.headline.json"
 
 
 def run(name: str, folder: Path, peers_python: str) -> bool:
     """Run a benchmark, or print its stored result. Return whether that has succeeded."""
-    command, path = [sys.executable, "-m", f"benchmarks.{name}"], result_file(folder, name)
+    module = ".".join(["benchmarks", *name.split(".")[:2]])
+    command, path = [sys.executable, "-m", module], result_file(folder, name)
     if path.exists():
         return not subprocess.call([*command, "--show", path], cwd=ROOT)
     options, partial = BENCHMARKS[name].split(), path.with_suffix(".partial")
@@ -83,18 +87,23 @@ def draw_bar(axes: Any, arm: str, outcomes: Sequence[Row]) -> None:
     axes.bar_label(bar, [", ".join(notes)], padding=4)
 
 
-def draw_chart(measured: Sequence[Row], path: Path) -> None:
+def draw_chart(results: Sequence[Row], path: Path) -> None:
+    """Draw one panel for each link. A panel never mixes result files, and names its commit."""
     from matplotlib.figure import Figure
 
-    outcomes = select(measured, kind="outcome")
-    rates = sorted({row["mbit"] for row in outcomes})
-    figure = Figure(figsize=(10, 2.6), layout="constrained")
-    panels = figure.subplots(1, len(rates), sharey=True, squeeze=False)[0]
-    for axes, mbit in zip(panels, rates, strict=True):
+    panels: dict[tuple[float, float, str], list[Row]] = {}
+    for result in results:
+        for row in select(result["measured"], kind="outcome"):
+            panels.setdefault((*link_of(row), result["about"]["commit"] or ""), []).append(row)
+    figure = Figure(figsize=(2 + 3.6 * len(panels), 2.8), layout="constrained")
+    all_axes = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
+    for axes, (round_trip_ms, mbit, commit) in zip(all_axes, sorted(panels), strict=True):
         for arm in reversed(LABELS):
-            draw_bar(axes, arm, select(outcomes, mbit=mbit, arm=arm))
-        axes.set(title=f"Four hosts at {mbit:g} Mbit/s", xlabel="Seconds to the target loss")
-        axes.margins(x=0.6)
+            draw_bar(axes, arm, select(panels[round_trip_ms, mbit, commit], arm=arm))
+        latency = f"round trip of {round_trip_ms:g} ms" if round_trip_ms else "no latency"
+        axes.set_title(f"Four hosts at {mbit:g} Mbit/s,\n{latency}")
+        axes.set_xlabel(f"Seconds to the target loss (commit {commit[:8]})")
+        axes.margins(x=0.9)
         axes.spines[["top", "right"]].set_visible(False)
     figure.savefig(path, dpi=140)
 
@@ -106,8 +115,8 @@ def main() -> None:
     args = parser.parse_args()
     (folder := args.folder.absolute()).mkdir(parents=True, exist_ok=True)
     failed = [name for name in BENCHMARKS if not run(name, folder, args.peers_python)]
-    if (path := result_file(folder, "sync.slow_links")).exists():
-        draw_chart(json.loads(path.read_text())["measured"], folder / "time-to-loss.png")
+    if paths := sorted(folder.glob("slow_links*.headline.json")):
+        draw_chart([json.loads(path.read_text()) for path in paths], folder / "time-to-loss.png")
     if failed:
         raise SystemExit(f"{', '.join(failed)} failed. Fix the cause, and repeat the command.")
 

@@ -6,6 +6,9 @@ one after another, in an order that rotates with the seed. Needs root.
 DDP's loss curve does not depend on the link. Unless `--full` is given, the DDP arms run to the
 target once on loopback, and their time and traffic are extrapolated from six steps on the slow
 links. Coterie and torchft always run to the target.
+
+With `--round-trip-ms`, the hosts and Coterie's coordinator are all that far from each other. The
+testbed's switch then carries the traffic, with queues of 200 ms, and TCP uses CUBIC.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,7 +31,7 @@ from benchmarks.common import curves, shakespeare
 from benchmarks.common.curves import Outcome, Point, at, crossing, extrapolated
 from benchmarks.common.ranks import TIMEOUT_S, Meter, Place, await_all, free_port
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
-from benchmarks.testbed import Bed, Host, measure, testbed
+from benchmarks.testbed import Bed, Host, IsolatedBed, isolated_bed, measure, round_trip_s, testbed
 
 NUM_HOSTS = 4
 HOST_CORES = 0.45
@@ -54,6 +58,7 @@ class Campaign:
     strategies: tuple[str, ...]
     peers_python: str
     full: bool
+    round_trip_ms: float
 
 
 # -- peers ---------------------------------------------------------------------------------------
@@ -167,7 +172,7 @@ def run_ours(
         (folder / "job.yaml").write_text(yaml.safe_dump(job(campaign, bed, strategy, seed)))
         command = [sys.executable, "-m", "coterie.cli"]
         events, key = folder / "sync" / "events.jsonl", folder / "sync" / "join.key"
-        with (folder / "host.log").open("w") as words:
+        with (folder / "host.log").open("w") as words, bed.inside():
             host = subprocess.Popen(
                 [*command, "train", str(folder / "job.yaml"), "--runs", name, "--plain"],
                 stdout=words, stderr=words, text=True,
@@ -231,17 +236,36 @@ def outcomes(
     tried: dict[tuple[str, float], list[Outcome]] = {}
     for seed in range(seeds):
         for mbit in rates:
-            hosts = [Host(f"h{rank}", HOST_CORES, mbit) for rank in range(NUM_HOSTS)]
-            with testbed(hosts) as bed:
-                figures = [asdict(figure) for figure in measure(bed)]
-                yield {"kind": "bed", "seed": seed, "mbit": mbit, "figures": figures}
+            link = {"mbit": mbit, "round_trip_ms": campaign.round_trip_ms}
+            with bed_with(**link) as bed:
+                yield {"kind": "bed", "seed": seed, **link, **calibration(bed)}
                 turned = [*arms[seed % len(arms) :], *arms[: seed % len(arms)]]
                 for arm in turned:
                     for setting in grid(campaign, arm, tried.get((arm, mbit), [])):
                         progress(f"seed {seed}, {mbit:g} Mbit/s: {setting}")
                         done = one(campaign, Place(bed, mbit), arm, setting, seed, whole)
                         tried.setdefault((arm, mbit), []).append(done)
-                        yield {"kind": "outcome", "arm": arm, **asdict(done)}
+                        yield {"kind": "outcome", "arm": arm, **asdict(done), **link}
+
+
+def bed_with(mbit: float, round_trip_ms: float) -> AbstractContextManager[Bed]:
+    hosts = [Host(f"h{rank}", HOST_CORES, mbit) for rank in range(NUM_HOSTS)]
+    if not round_trip_ms:
+        return testbed(hosts)
+    # A round trip crosses two links twice.
+    return isolated_bed([replace(host, delay_s=round_trip_ms / 4000) for host in hosts])
+
+
+def calibration(bed: Bed) -> dict[str, Any]:
+    measured: dict[str, Any] = {"figures": [asdict(figure) for figure in measure(bed)]}
+    if isinstance(bed, IsolatedBed):
+        measured["measured_round_trip_s"] = round_trip_s(bed, "h0", "h1")
+    return measured
+
+
+def link_of(row: Row) -> tuple[float, float]:
+    """Return the round trip in milliseconds and the rate. Older results had no latency."""
+    return row.get("round_trip_ms", 0.0), row["mbit"]
 
 
 def grid(campaign: Campaign, arm: str, tried: Sequence[Outcome]) -> Sequence[str]:
@@ -278,13 +302,14 @@ def one(
 
 def report(measured: Sequence[Row]) -> None:
     outcomes = select(measured, kind="outcome")
-    ddp = {(row["mbit"], row["seed"]): row for row in select(outcomes, setting="fp32")}
+    ddp = {(link_of(row), row["seed"]): row for row in select(outcomes, setting="fp32")}
     rows = []
     for row in outcomes:
-        base = ddp.get((row["mbit"], row["seed"]), {})
+        base = ddp.get((link_of(row), row["seed"]), {})
         total_s = row["seconds"] and row["seconds"] + row["before_s"]
         rows.append(
             {
+                "round_trip_ms": link_of(row)[0],
                 **{key: row[key] for key in ("mbit", "setting", "seconds", "steps")},
                 "measuring, s": row["before_s"],
                 "MB": ratio(row["num_bytes"], 1e6),
@@ -294,13 +319,14 @@ def report(measured: Sequence[Row]) -> None:
                 "extrapolated": row["step_s"] is not None,
             }
         )
-    print_table("Time and traffic until the target loss", rows, "mbit setting")
+    print_table("Time and traffic until the target loss", rows, "mbit round_trip_ms setting")
 
 
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--mbit", type=float, nargs="+", default=[10.0, 100.0])
+    parser.add_argument("--round-trip-ms", type=float, default=0.0, help="between any two hosts")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
     parser.add_argument("--strategy", nargs="+", default=[OURS], help="strategies for Coterie")
     parser.add_argument("--target", type=float, default=shakespeare.TARGET, help="held-out loss")
@@ -309,7 +335,9 @@ def main() -> None:
     args = parser.parse_args()
     results = Results(args, [])
     if not args.show:
-        campaign = Campaign(args.target, tuple(args.strategy), args.peers_python, args.full)
+        campaign = Campaign(
+            args.target, tuple(args.strategy), args.peers_python, args.full, args.round_trip_ms
+        )
         results.add(outcomes(campaign, args.arms, args.seeds, args.mbit))
     report(results.measured)
 

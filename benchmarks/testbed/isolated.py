@@ -82,13 +82,17 @@ class IsolatedBed(Bed):
         new = self.hosts[host] = replace(self.hosts[host], **conditions)
         self.links.set_conditions(host, new.delay_s, new.jitter_s, new.loss, new.queue_s)
 
+    def signal_programs(self, host: str, number: signal.Signals) -> None:
+        """Send a signal to every process on a host."""
+        self._machines[host].signal_programs(number)
+
     def sleep(self, host: str) -> None:
         """Cut a host's link and stop its programs. Unlike in a real suspend, its clocks run on."""
         self.cut(host)
-        self._machines[host].signal_programs(signal.SIGSTOP)
+        self.signal_programs(host, signal.SIGSTOP)
 
     def wake(self, host: str) -> None:
-        self._machines[host].signal_programs(signal.SIGCONT)
+        self.signal_programs(host, signal.SIGCONT)
         self.mend(host)
 
     def move(self, host: str, behind_nat: bool | None = None) -> None:

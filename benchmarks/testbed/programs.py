@@ -19,6 +19,7 @@ class Program:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         self.lines: list[tuple[float, str]] = []
+        self._used_codes: list[str] = []
         self._has_ended = False
         self._changed = threading.Condition()
         threading.Thread(target=self._read, daemon=True).start()
@@ -43,6 +44,14 @@ class Program:
         if not self.expect(CODE, timeout_s):
             raise BedError(f"The program printed no code. Check its output:\n{self.text()}")
         return str(re.findall(CODE, self.text())[-1])
+
+    def unused_code(self, timeout_s: float = TIMEOUT_S) -> str:
+        """Wait for an invitation code that this method has not returned before."""
+        used = "".join(f"(?!coterie join {code})" for code in self._used_codes)
+        if not (found := self.expect(used + CODE, timeout_s)):
+            raise BedError(f"The program printed no new code. Check its output:\n{self.text()}")
+        self._used_codes.append(found[1])
+        return found[1]
 
     def _read(self) -> None:
         assert self.process.stdout is not None

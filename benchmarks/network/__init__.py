@@ -1,0 +1,1 @@
+"""Benchmarks on links with latency, and under the faults of ordinary networks."""
