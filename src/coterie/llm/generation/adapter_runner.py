@@ -36,7 +36,7 @@ def run_adapters(
 
 
 def _run(runner: Runner, batch: Batch) -> list[tuple[Chunk, Tensor]]:
-    logits_NV = runner.run(batch)[0].float().cpu()
+    logits_NV = runner.run(batch)[0]
     parts = logits_NV.split_with_sizes([len(chunk.logit_rows) for chunk in batch.chunks])
     return [*zip(batch.chunks, parts, strict=True)]
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from coterie.errors import JobError, format_size
 from coterie.llm.description import blocks_of
@@ -22,9 +24,9 @@ from coterie.llm.generation.base_engine import (
     model_context_tokens,
 )
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
+from coterie.llm.generation.choose_tokens import choose_tokens
 from coterie.llm.generation.image_responses import ImageResponses
-from coterie.llm.generation.request import Limits, Output
-from coterie.llm.generation.sampling import Logits, sample_output, score
+from coterie.llm.generation.request import Draw, Limits, Sampled, Target
 from coterie.llm.generation.scheduler import MAX_SCORED_TOKENS, Chunk, Scheduler, Sequence
 from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
@@ -109,44 +111,51 @@ class Engine(BaseEngine):
             return self._fail_running(error)
         self._scheduler.advance(batch)
         outputs: StepOutputs = []
+        draws: dict[int, tuple[Tensor, Draw]] = {}
         for chunk, logits_NV in (*computed, *((each, torch.empty(0)) for each in image_chunks)):
-            try:
-                with selecting(self._adapter_of(chunk)):
-                    self._score(chunk, logits_NV.numpy())
-                    if chunk.needs_logits:
-                        outputs.append((chunk.id, self._continue(chunk, logits_NV.numpy())))
-            except Exception as error:  # One response must not end the others.
-                self.cancel(chunk.id)
-                outputs.append((chunk.id, as_failure(error)))
+            with self._ending_on_error(chunk.id, outputs), selecting(self._adapter_of(chunk)):
+                self._score(chunk, logits_NV)
+                if chunk.needs_logits:
+                    draws[chunk.id] = self._draw(chunk, logits_NV)
+        try:
+            chosen = choose_tokens([*draws.values()])
+        except Exception as error:  # The device has failed or is full.
+            return outputs + self._fail_running(error)
+        for key, sampled in zip(draws, chosen, strict=True):
+            with self._ending_on_error(key, outputs):
+                outputs.append((key, self._extend(self._responses[key], _checked(sampled))))
         return outputs
+
+    @contextmanager
+    def _ending_on_error(self, key: int, outputs: StepOutputs) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # One response must not end the others.
+            self.cancel(key)
+            outputs.append((key, as_failure(error)))
 
     def _adapter_of(self, chunk: Chunk) -> str:
         return self._responses[chunk.id].request.adapter
 
-    def _score(self, chunk: Chunk, logits_NV: Logits) -> None:
+    def _score(self, chunk: Chunk, logits_NV: Tensor) -> None:
         """Record the log-probabilities of the prompt's tokens that a chunk predicts."""
-        response = self._responses[chunk.id]
+        response, start = self._responses[chunk.id], 0
         if chunk.targets:
             _record_scores(response, chunk.start, logits_NV[: len(chunk.targets)])
         elif response.is_scoring and not self._runner.layout.splits_prompts:
-            parts = whole_prompt_logits(self.module, response.request.prompt, MAX_SCORED_TOKENS)
-            _record_scores(response, 0, (row for each in parts for row in _as_array(each)))
+            for part in whole_prompt_logits(
+                self.module, response.request.prompt, MAX_SCORED_TOKENS
+            ):
+                _record_scores(response, start, part)
+                start += len(part)
 
-    def _continue(self, chunk: Chunk, logits_NV: Logits) -> Output:
-        """Sample the token after a chunk. The logits of a response to images are computed here."""
+    def _draw(self, chunk: Chunk, logits_NV: Tensor) -> tuple[Tensor, Draw]:
+        """Ask for the token after a chunk. The logits of a response to images are computed here."""
         response = self._responses[chunk.id]
         request, tokens = response.request, response.sequence.tokens
-        if request.images:
-            logits_NV = _as_array(self._images.logits(chunk, request.images)[None])
-        sampled = sample_output(
-            logits_NV[-1],
-            request.sampling,
-            tokens,
-            len(request.prompt),
-            request.logprobs,
-            response.mask,
-        )
-        return self._extend(response, sampled)
+        logits_V = self._images.logits(chunk, request.images) if request.images else logits_NV[-1]
+        num_prompt = len(request.prompt)
+        return logits_V, Draw(request.sampling, tokens, num_prompt, request.logprobs, response.mask)
 
     def _enqueue(self, sequence: Sequence) -> None:
         # Equal tokens may stand for different images.
@@ -176,14 +185,17 @@ class Engine(BaseEngine):
         self._images.clear()
 
 
-def _as_array(logits: torch.Tensor) -> Logits:
-    return logits.float().cpu().numpy()
+def _checked(sampled: Sampled | Exception) -> Sampled:
+    if isinstance(sampled, Exception):
+        raise sampled
+    return sampled
 
 
-def _record_scores(response: Response, start: int, rows: Iterable[Logits]) -> None:
+def _record_scores(response: Response, start: int, logits_NV: Tensor) -> None:
     prompt, num_top = response.request.prompt, response.request.prompt_logprobs or 0
-    for position, logits_V in enumerate(rows, start + 1):
-        response.scores[position] = score(logits_V, prompt[position], num_top)
+    targets = (Target(token, num_top) for token in prompt[start + 1 :])
+    scores = choose_tokens([*zip(logits_NV, targets, strict=False)])
+    response.scores.update(enumerate(map(_checked, scores), start + 1))
 
 
 def _cache_budget(

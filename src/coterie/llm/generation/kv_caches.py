@@ -67,15 +67,20 @@ class KvCaches:
         """Return the position of the first token that the token at `position` attends to."""
         return 0 if self.window is None else max(0, position + 1 - self.window)
 
+    def _empty(self, room: int) -> Tensor:
+        *leading, num_heads, _, head_size = self._like.shape
+        if self._like.is_cpu:
+            return self._like.new_empty((*leading, num_heads, room, head_size))
+        # A GPU copies many sequences with one kernel only if their tokens are contiguous.
+        return self._like.new_empty((*leading, room, num_heads, head_size)).transpose(2, 3)
+
     def _copy(
         self, source: Held | None, end: int, capacity: int | None, slack: int = SLACK_TOKENS
     ) -> Held:
         """Return a new cache with those of the first `end` tokens that later tokens can see."""
         first = self.first_visible(end)
         limits = (capacity, None if self.window is None else self.window + slack)
-        *leading, _, head_size = self._like.shape
-        room = min(each for each in limits if each is not None)
-        held = Held(self._like.new_empty((*leading, room, head_size)), first)
+        held = Held(self._empty(min(each for each in limits if each is not None)), first)
         if end:
             assert source is not None
             held.between(first, end).copy_(source.between(first, end))

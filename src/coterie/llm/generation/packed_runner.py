@@ -15,6 +15,7 @@ from torch.nn import functional
 
 from coterie.llm.cache_size import CacheSize
 from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.device_attention import DeviceBatch
 from coterie.llm.generation.kv_caches import SLACK_TOKENS, KvCaches
 from coterie.llm.generation.runner import ModelPart
 from coterie.llm.generation.scheduler import Batch, Chunk
@@ -43,6 +44,7 @@ class PackedRunner:
         set_attention(part.model, ATTENTION, _attention)
         # Given a mask with four dimensions, the model does not spend time on building its own.
         self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=part.device)
+        self._like = torch.empty(0, dtype=part.dtype, device=part.device)
         groups: dict[object, list[int]] = {}
         for index, layer in layers.items():
             groups.setdefault(index if release_memory else layer, []).append(index)
@@ -57,7 +59,11 @@ class PackedRunner:
             caches.apply(batch.changes)
             if self._release_memory:
                 self._release_memory()
-        packed = PackedBatch(batch.chunks, self._caches)
+        packed: PackedBatch | DeviceBatch
+        if self._like.is_cpu:
+            packed = PackedBatch(batch.chunks, self._caches)
+        else:
+            packed = DeviceBatch(batch.chunks, self._caches, self._like)
         return self._part.forward_packed(
             batch.chunks, hidden_1TW, packed_batch=packed, attention_mask=self._unused_mask
         )
@@ -81,7 +87,7 @@ def _cache_size(layer: Attention) -> CacheSize:
 
 
 class PackedBatch:
-    """The chunks of one forward pass, which the model hands to each of its layers."""
+    """The chunks of one forward pass on the CPU, which the model hands to each of its layers."""
 
     def __init__(self, chunks: Sequence[Chunk], caches: Sequence[KvCaches]) -> None:
         self._layers: dict[int, tuple[int, list[_CachedChunk]]] = {}
@@ -149,8 +155,10 @@ def _attention(
     module: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
 ) -> Any:
     """Attend within each chunk's sequence. Ordinary calls go to the library's function."""
-    batch: PackedBatch | None = options.get("packed_batch")
+    batch: PackedBatch | DeviceBatch | None = options.get("packed_batch")
     if batch is None:
         return library_attention(module, query, key, value, mask, **options)
+    if isinstance(batch, DeviceBatch):
+        return batch.attend(module.layer_idx, query, key, value, options.get("scaling")), None
     new = torch.cat((key, value), 1)
     return batch.attend(module.layer_idx, query, new, options.get("scaling")), None

@@ -134,6 +134,23 @@ class Request:
                 )
 
 
+class Draw(NamedTuple):
+    """Asks for the token after `tokens`, of which the first `num_prompt` are the prompt."""
+
+    sampling: Sampling
+    tokens: list[int]
+    num_prompt: int
+    num_top: int | None  # the alternatives to report, or None for no log-probabilities
+    mask: Mask | None = None
+
+
+class Target(NamedTuple):
+    """Asks for the log-probability of a prompt's token, and for those of some alternatives."""
+
+    token: int
+    num_top: int
+
+
 class Sampled(NamedTuple):
     """A token, with log-probabilities if the request asks for them."""
 

@@ -1,4 +1,4 @@
-"""Chooses the next token from a model's logits.
+"""Chooses the next token from a model's logits on the CPU.
 
 The random numbers depend only on the request's seed and the token's position. A response is
 therefore the same in any batch and on any replica, as long as the logits are.
@@ -16,6 +16,13 @@ from coterie.llm.generation.request import GenerationError, Mask, Sampled, Sampl
 Logits = NDArray[np.float32]
 
 MIN_TEMPERATURE = 1e-5  # Dividing by less could overflow, and the choice is greedy anyway.
+NOT_FINITE = (
+    "The model computed logits that are not finite. Check whether its training diverged, or load "
+    "it in float32."
+)
+NO_TOKEN = (
+    "The model has no token that continues the response under its schema. Simplify the schema."
+)
 
 
 def sample_output(
@@ -49,10 +56,7 @@ def score(logits_V: Logits, token: int, num_top: int) -> Sampled:
 
 def _check_finite(logits_V: Logits) -> None:
     if not np.isfinite(logits_V.max()):
-        raise GenerationError(
-            "The model computed logits that are not finite. Check whether its training "
-            "diverged, or load it in float32."
-        )
+        raise GenerationError(NOT_FINITE)
 
 
 def has_penalties(sampling: Sampling) -> bool:
@@ -98,10 +102,7 @@ def _masked(logits_V: Logits, bits: bytes) -> Logits:
     bits_V = np.unpackbits(np.frombuffer(bits, np.uint8), count=len(logits_V), bitorder="little")
     masked_V: Logits = np.where(bits_V.view(bool), logits_V, np.float32(-np.inf))
     if masked_V.max() == -np.inf:
-        raise GenerationError(
-            "The model has no token that continues the response under its schema. Simplify the "
-            "schema."
-        )
+        raise GenerationError(NO_TOKEN)
     return masked_V
 
 

@@ -29,6 +29,7 @@ from coterie.llm.generation.request import Limits
 from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
+from coterie.machine.host_copies import to_device
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
 
@@ -84,7 +85,7 @@ class WholeModel:
         if cache is not None:
             inputs[self._cache_name] = cache
         output = self.model(**inputs, use_cache=True, return_dict=True)
-        from_end = [row - len(chunk.tokens) for row in chunk.logit_rows]
+        from_end = self._tensor([row - len(chunk.tokens) for row in chunk.logit_rows])
         return output.logits[:, from_end], output.get(self._cache_name, cache)
 
     def forward_packed(
@@ -97,7 +98,7 @@ class WholeModel:
             **options,
             use_cache=False,
             return_dict=True,
-            logits_to_keep=torch.tensor(rows or [0], device=self.device),
+            logits_to_keep=self._tensor(rows or [0]),
         ).logits
         return logits_1BV[:, : len(rows)]
 
@@ -115,7 +116,10 @@ class WholeModel:
         # Without them, a vision-language model would shift the positions by its last image.
         if self._takes_positions:
             rows["position_ids"] = positions_of(chunks)
-        return {name: torch.tensor([row], device=self.device) for name, row in rows.items()}
+        return {name: self._tensor(row)[None] for name, row in rows.items()}
+
+    def _tensor(self, values: Sequence[int]) -> Tensor:
+        return to_device(torch.tensor(values, dtype=torch.long), self.device)
 
 
 class UncachedRunner:
@@ -141,7 +145,7 @@ class UncachedRunner:
 
     def _compute(self, chunk: Chunk) -> Tensor:
         tokens = self._tokens[chunk.id] = self._tokens.get(chunk.id, ()) + chunk.tokens
-        input_ids = torch.tensor([tokens], device=self._device)
+        input_ids = to_device(torch.tensor([tokens]), self._device)
         inputs = {"input_ids": input_ids, "attention_mask": torch.ones_like(input_ids)}
         logits_1TV: Tensor = self._module(
             **inputs, **self._options, use_cache=False, return_dict=True

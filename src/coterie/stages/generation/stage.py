@@ -20,9 +20,10 @@ from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.base_engine import model_context_tokens
-from coterie.llm.generation.request import GenerationError
+from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
+from coterie.machine.host_copies import to_device
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.machine.precision import pretrained_dtype
 from coterie.machine.torch_device import device_free_bytes, empty_cache, used_bytes
@@ -37,6 +38,7 @@ from coterie.stages.worker import StageContext, command
 FEW_TOKENS = 16  # Their activations are too small to fragment the heap.
 RELEASE_FRACTION = 0.95  # of the memory limit
 LOGIT_ROWS = 16  # at a time, because a row can take a megabyte
+GPU_LOGIT_ROWS = 32
 
 
 class GenerationStage:
@@ -163,9 +165,11 @@ class GenerationStage:
     def _sample(self, batch: Batch, hidden_1TH: Tensor, samplings: Sequence[Json]) -> Message:
         if not samplings:
             return Message({"sampled": []})
-        parts = torch.split(hidden_1TH[:, logit_rows(batch.chunks)], LOGIT_ROWS, 1)
-        rows = (row for part in parts for row in self.shard.logits(part)[0].float().cpu().numpy())
-        sampled = list(map(sample_as_written, rows, samplings))
+        rows = to_device(torch.tensor(logit_rows(batch.chunks)), hidden_1TH.device)
+        size, sampled = LOGIT_ROWS if hidden_1TH.is_cpu else GPU_LOGIT_ROWS, list[Sampled | str]()
+        for part in torch.split(hidden_1TH[:, rows], size, 1):
+            written = samplings[len(sampled) : len(sampled) + size]
+            sampled += sample_as_written(self.shard.logits(part)[0], written)
         chunks = [
             (
                 min(how["position"], self._last_position),

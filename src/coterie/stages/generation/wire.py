@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import base64
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from coterie.llm.generation.request import GenerationError, Mask, Request, Sampled, Sampling
-from coterie.llm.generation.sampling import Logits, has_penalties, sample_output, score
+from torch import Tensor
+
+from coterie.llm.generation.base_engine import as_failure
+from coterie.llm.generation.choose_tokens import choose_tokens
+from coterie.llm.generation.request import (
+    Draw,
+    GenerationError,
+    Mask,
+    Request,
+    Sampled,
+    Sampling,
+    Target,
+)
+from coterie.llm.generation.sampling import has_penalties
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Release, Snapshots
 
 Json = dict[str, Any]
@@ -61,22 +73,21 @@ def write_scoring(request: Request, target: int) -> Json:
     return {"target": target, "num_top": request.prompt_logprobs}
 
 
-def sample_as_written(logits_V: Logits, values: Mapping[str, Any]) -> Sampled | str:
-    """Follow `write_sampling` or `write_scoring`, or return why that is impossible."""
-    try:
-        if "target" in values:
-            return score(logits_V, values["target"], values["num_top"])
-        return _sample(logits_V, values)
-    except GenerationError as error:
-        return str(error)
+def sample_as_written(logits_NV: Tensor, written: Sequence[Json]) -> list[Sampled | str]:
+    """Follow `write_sampling` or `write_scoring` for each row, or return why that is impossible."""
+    chosen = choose_tokens([*zip(logits_NV, map(_read_sampling, written), strict=True)])
+    return [str(as_failure(each)) if isinstance(each, Exception) else each for each in chosen]
 
 
-def _sample(logits_V: Logits, values: Mapping[str, Any]) -> Sampled:
+def _read_sampling(values: Mapping[str, Any]) -> Draw | Target:
+    if "target" in values:
+        return Target(values["target"], values["num_top"])
     tokens = values["tokens"] or [0] * values["position"]
-    sampling = Sampling(**values["sampling"])
     if mask := values["mask"]:
         mask = Mask(zlib.decompress(base64.b64decode(mask[0])), mask[1])
-    return sample_output(logits_V, sampling, tokens, values["num_prompt"], values["num_top"], mask)
+    return Draw(
+        Sampling(**values["sampling"]), tokens, values["num_prompt"], values["num_top"], mask
+    )
 
 
 def read_sampled(value: Any) -> Sampled | GenerationError:
