@@ -239,6 +239,7 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     record_fluctuation(run, name, report)
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
+        membership.digest_costs_s[name] = report.digest_s
         _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))
     if name == (SERVER if membership.group.is_asynchronous else membership.group.members[0]):
         ledger = progress.ledger

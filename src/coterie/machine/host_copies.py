@@ -7,6 +7,8 @@ kernels that produce and use their values. Devices other than CUDA's get blockin
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -41,6 +43,20 @@ def start_copy_to_host(tensor: Tensor) -> HostCopy:
     done = torch.Event(tensor.device)
     done.record(torch.accelerator.current_stream(tensor.device))
     return HostCopy(buffer, done)
+
+
+def all_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return many small tensors on the CPU, with one wait for each device and dtype."""
+    results, groups = list(tensors), defaultdict[object, list[int]](list)
+    for index, tensor in enumerate(tensors):
+        if not tensor.is_cpu:
+            groups[tensor.device, tensor.dtype].append(index)
+    for indices in groups.values():
+        vectors = [tensors[index].detach().reshape(-1) for index in indices]
+        parts = torch.split(torch.cat(vectors).cpu(), [*map(len, vectors)])
+        for index, part in zip(indices, parts, strict=True):
+            results[index] = part.view(tensors[index].shape)
+    return results
 
 
 def to_device(tensor: Tensor, device: str | torch.device) -> Tensor:

@@ -598,8 +598,8 @@ def _repack_part(part_P: Tensor, memory: Memory, context: RoundContext) -> tuple
     packet = context.codec.encode(wanted, context.ctx)
     residual_K = residual_K.clone()
     residual_K[own_slice] = wanted - context.codec.decode(packet, wanted, context.ctx)
-    padded = packet.new_zeros(context.codec.packet_bytes(part_size(context)))
-    padded[: packet.numel()] = packet
+    padded = packet.new_zeros(context.codec.packet_bytes(part_size(context)), device="cpu")
+    padded[: packet.numel()] = packet.cpu()
     return padded, residual_K
 
 

@@ -216,8 +216,12 @@ class Strategy:
 
     @cached_property
     def keeps_gradients_on_device(self) -> bool:
-        """Whether gradients are only averaged, for which they need not pass through main memory."""
-        return self.is_plain_average and len(self.transforms) == 1
+        """Whether gradients stay on a GPU, because they are only averaged or quantised for that."""
+        if self.codec is None:
+            return self.is_plain_average and len(self.transforms) == 1
+        exchange = self.exchange
+        is_mean = type(exchange) is Reduce and exchange.linear and exchange.transport != "server"
+        return is_mean and self.codec.runs_on_gpu and len(self.transforms) == 2
 
     @cached_property
     def hides_missing_gradients(self) -> bool:

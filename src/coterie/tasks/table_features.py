@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -81,7 +82,12 @@ class TableFeatures(nn.Module):
         return torch.cat(parts, dim=1)
 
     def _expand(self, codes_BW: Tensor) -> Tensor:
-        places_F, starts_F, limits_F, missing_F = self.rules.to(codes_BW.device).unbind()
+        is_traced = torch.compiler.is_compiling() or type(codes_BW) is not Tensor
+        device = codes_BW.device
+        rules = (
+            self.rules.to(device) if codes_BW.is_cpu or is_traced else _kept_on(device, self.rules)
+        )
+        places_F, starts_F, limits_F, missing_F = rules.unbind()
         codes_BF = codes_BW.index_select(1, places_F.long())
         features_BF = (codes_BF - starts_F).clamp(0, 1) * (codes_BF <= limits_F)
         return torch.where(codes_BF == MISSING, missing_F, features_BF)
@@ -96,6 +102,12 @@ class TableFeatures(nn.Module):
         outputs = self.encoder(input_ids=tokens_BT.clamp(min=0), attention_mask=mask_BT)
         total_BE: Tensor = (outputs.last_hidden_state * mask_BT[..., None]).sum(1)
         return total_BE / mask_BT.sum(1, True).clamp(min=1)
+
+
+@lru_cache(maxsize=16)
+@torch.inference_mode(False)
+def _kept_on(device: torch.device, rules: Tensor) -> Tensor:
+    return rules.to(device)
 
 
 def _rules(code: Code) -> Iterator[tuple[float, float, float]]:

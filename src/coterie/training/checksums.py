@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.machine.host_copies import HostCopy, start_copy_to_host, to_device
+from coterie.machine.host_copies import all_to_host, to_device
 
 BLOCK = 1 << 10
 FACTOR_BITS = 21  # With 32 bits of a value and 10 of the block's size, a sum fits into 63.
@@ -42,19 +42,22 @@ class Checksums:
         for index, values in enumerate(map(_flat, tensors)):
             if len(values):
                 groups[values.device, values.dtype][index] = values
-        self._groups: list[tuple[dict[int, int], HostCopy]] = [
-            (
-                {index: -(-len(values) // BLOCK) for index, values in group.items()},
-                start_copy_to_host(_block_sums([*group.values()], dtype)),
-            )
+        self._num_blocks = [
+            {index: -(-len(values) // BLOCK) for index, values in group.items()}
             for group in groups.values()
         ]
+        self._sums = [_block_sums([*group.values()], dtype) for group in groups.values()]
 
-    def read(self) -> list[bytes]:
-        """Return the checksum of each tensor, which takes 8 or 16 bytes for each block."""
+    def read(self, other: Checksums | None = None) -> list[bytes]:
+        """Return the checksum of each tensor. `other` comes to the host in the same copy."""
+        num_own = len(self._sums)
+        on_host = all_to_host([*self._sums, *(other._sums if other else ())])
+        self._sums = on_host[:num_own]
+        if other:
+            other._sums = on_host[num_own:]
         checksums = [b""] * self._num_tensors
-        for num_blocks, copy in reversed(self._groups):  # The last copy ends after the others.
-            sums_KW, start = copy.wait().numpy(), 0
+        for num_blocks, sums in zip(self._num_blocks, self._sums, strict=True):
+            sums_KW, start = sums.numpy(), 0
             for index, num in num_blocks.items():
                 checksums[index] = sums_KW[start : start + num].tobytes()
                 start += num

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import starmap
 
 import torch
 from torch import Tensor
 
 from coterie.errors import Aborted
 from coterie.sync.fragments import buckets
-from coterie.training.parameter_vector import ParameterVector, as_real
+from coterie.training.parameter_vector import ParameterVector
 
 Emit = Callable[[Tensor], None]
 
@@ -73,19 +74,19 @@ class BucketSender:
             return True
         if self._original_N is None:
             return False
+        vector, original_N = self._vector, self._original_N
         first = len(self._views) - self._num_sent
-        for parameter, span in zip(
-            self._vector.parameters[first:], self._vector.spans[first:], strict=True
-        ):
-            original = self._original_N[span]
-            is_same = (
-                not original.any()
-                if parameter.grad is None
-                else torch.equal(as_real(parameter.grad).reshape(-1).to(original), original)
-            )
-            if not is_same and bool(original.isfinite().all()):  # all agents see a NaN anyway
-                return True
-        return False
+        if not self._num_sent:
+            return False
+        pairs = zip(vector.parameters[first:], vector.spans[first:], strict=True)
+        dropped = [original_N[span].any() for parameter, span in pairs if parameter.grad is None]
+        runs = ((run, original_N[span]) for span, run in vector.gradient_runs(first))
+        if original_N.is_cpu:
+            differs = any(dropped) or not all(starmap(torch.equal, runs))
+        else:  # One wait serves all of them.
+            differs = bool(torch.stack([*dropped, *((a != b).any() for a, b in runs)]).any())
+        # All agents see a NaN anyway.
+        return differs and bool(original_N[vector.spans[first].start :].isfinite().all())
 
 
 def stream_backward(

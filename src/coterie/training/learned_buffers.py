@@ -10,6 +10,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.host_copies import all_to_host, copy_from_host
 from coterie.machine.torch_device import has_float64
 from coterie.machine.torch_internals import foreach_norm
 
@@ -39,7 +40,7 @@ class LearnedBuffers:
 
     def have_changed(self) -> Tensor:
         """Return 1 for each buffer that has changed since it was last averaged, and 0 otherwise."""
-        return (self._measure() != self._norms_B).double()
+        return self._differ(self._measure()).cpu().double()
 
     def weighted(self, weight: float) -> Tensor:
         """Return the weight of each learned buffer, followed by all values times their weights.
@@ -48,10 +49,11 @@ class LearnedBuffers:
         mean of equal float32 values is exactly that value.
         """
         norms_B = self._measure()
-        weights_B = weight * ((norms_B != self._norms_B) & norms_B.isfinite()).double()
-        weights_L = weights_B[self.learned]
-        buffers = [self._tensor(index) for index in self.learned]
-        values_N = torch.cat([buffer.detach().reshape(-1).cpu().double() for buffer in buffers])
+        buffers = [self._tensor(index).detach() for index in self.learned]
+        counts_B = (self._differ(norms_B) & norms_B.isfinite()).to(buffers[0].dtype)
+        counts_B, *buffers = all_to_host([counts_B, *buffers])
+        weights_L = weight * counts_B[self.learned].double()
+        values_N = torch.cat([buffer.reshape(-1).double() for buffer in buffers])
         weights_N = weights_L.repeat_interleave(torch.tensor([b.numel() for b in buffers]))
         return torch.cat([weights_L, torch.where(weights_N > 0, weights_N * values_N, 0.0)])
 
@@ -61,8 +63,7 @@ class LearnedBuffers:
         parts = torch.split(total[num:], [buffer.numel() for buffer in buffers])
         for buffer, weight, sum_N in zip(buffers, total[:num].tolist(), parts, strict=True):
             if weight > 0:
-                with torch.no_grad():
-                    buffer.copy_((sum_N / weight).view(buffer.shape).to(buffer.dtype))
+                copy_from_host(buffer, (sum_N / weight).view(buffer.shape).to(buffer.dtype))
         self._norms_B = self._measure()
 
     def copies(self) -> list[Tensor]:
@@ -95,6 +96,9 @@ class LearnedBuffers:
                 norms_B[index] = self._norms_B[index]
         self._norms_B = norms_B  # Changes that were not averaged belong to the next round.
 
+    def _differ(self, norms_B: Tensor) -> Tensor:
+        return norms_B != self._norms_B.to(norms_B.device)  # A script may have moved its model.
+
     def _tensor(self, index: int) -> Tensor:
         module, name = self._places[index]
         buffer: Tensor = getattr(module, name)  # by name, since a model may replace it
@@ -106,5 +110,5 @@ class LearnedBuffers:
             return torch.empty(0)
         buffers = [self._tensor(index).detach() for index in range(len(self))]
         if not has_float64(buffers[0].device):
-            buffers = [buffer.cpu() for buffer in buffers]
-        return torch.stack(foreach_norm(buffers, 2, torch.float64)).cpu()
+            buffers = all_to_host(buffers)
+        return torch.stack(foreach_norm(buffers, 2, torch.float64))

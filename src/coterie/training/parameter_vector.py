@@ -18,6 +18,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
+from itertools import compress
 
 import psutil
 import torch
@@ -25,14 +26,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import CoterieError
+from coterie.machine.host_copies import to_device
 from coterie.machine.resources import memory_available_bytes
-from coterie.machine.torch_internals import foreach_copy_
+from coterie.machine.torch_internals import foreach_copy_, foreach_norm
 from coterie.sync.fragments import is_large
 from coterie.types import Layout
 
 LARGE_RETURN_FACTOR = 2  # above this multiple of the gradients, most were activations
 NUM_LARGE_RETURNS = 2  # the first may come from building or profiling the model
 SPARE_FACTOR = 8  # this multiple of the gradients holds any strategy's vectors
+RUN_VALUES = 1 << 22  # Smaller gradients are joined on a GPU, where each call has a fixed cost.
 WIDE_DTYPES = (torch.float64, torch.complex128)
 
 
@@ -189,22 +192,44 @@ class ParameterVector:
 
     def gradient(self) -> Tensor:
         """Return the gradients as one vector on the parameters' device."""
-        dtype = self.dtype
-        blocks, missing = [], []
-        for index, (parameter, size) in enumerate(zip(self.parameters, self._sizes, strict=True)):
-            if parameter.grad is None:
-                missing.append(index)
-                blocks.append(parameter.new_zeros(size, dtype=dtype))
-            else:
-                blocks.append(self._real_gradient(index).reshape(-1).to(dtype))
-        gradient_N = torch.cat(blocks)
-        self.mark_missing(gradient_N, range(len(blocks)), missing)
+        gradient_N = torch.empty(self.layout.size, dtype=self.dtype, device=self.device)
+        which = range(len(self.parameters))
+        missing = self.copy_gradients([*self.layout.views(gradient_N).values()], which)
+        self.mark_missing(gradient_N, which, missing)
         return gradient_N
 
+    @property
+    def has_all_gradients(self) -> bool:
+        """Whether every parameter has a gradient, so that none is missing in a sum with it."""
+        return all(parameter.grad is not None for parameter in self.parameters)
+
+    def gradient_runs(self, first: int = 0) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the gradients from the parameter `first` on, as flat parts with their positions.
+
+        On a GPU, small neighbours are joined. Missing gradients are left out.
+        """
+        limit, dtype = 0 if self.device.type == "cpu" else RUN_VALUES, self.dtype
+        parts: list[Tensor] = []
+        start = stop = 0
+        for index, span in enumerate(self.spans[first:], first):
+            if self.parameters[index].grad is None:
+                continue
+            if parts and (span.start != stop or span.stop - start > limit):
+                yield slice(start, stop), _joined(parts, dtype)
+                parts = []
+            start, stop = start if parts else span.start, span.stop
+            parts.append(self._real_gradient(index).detach().reshape(-1))
+        if parts:
+            yield slice(start, stop), _joined(parts, dtype)
+
     def gradient_sum(self) -> float:
-        """Sum all gradients without copying them, as a fast test for NaN and infinity."""
-        dtype, gradients = self.dtype, (p.grad for p in self.parameters if p.grad is not None)
-        values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
+        """Sum all gradients without a copy of them, as a fast test for NaN and infinity."""
+        if self.device.type == "cpu" or self.sparse_dims:
+            gradients = (p.grad for p in self.parameters if p.grad is not None)
+            values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
+        else:
+            values = (run for _, run in self.gradient_runs())
+        dtype = self.dtype
         sums = [as_real(each).sum(dtype=dtype) for each in values]
         return float(torch.stack(sums).sum()) if sums else 0.0
 
@@ -218,15 +243,6 @@ class ParameterVector:
     @cached_property
     def _freed_gradients(self) -> FreedGradients:
         return FreedGradients(sum(parameter.nbytes for parameter in self.parameters))
-
-    def gradient_products(self, other_N: Tensor) -> tuple[float, float]:
-        """Return the gradient's dot products with itself and with a vector, without copying it."""
-        products = other_N.new_zeros(2)
-        for index, span in enumerate(self.spans):
-            if self.parameters[index].grad is not None:
-                own = self._real_gradient(index).reshape(-1).to(other_N)
-                products += torch.stack([own.dot(own), own.dot(other_N[span])])
-        return float(products[0]), float(products[1])
 
     def copy_gradients(self, views: Sequence[Tensor], which: range) -> list[int]:
         """Copy some parameters' gradients into views, and return the indices of missing ones."""
@@ -254,13 +270,19 @@ class ParameterVector:
         """Mark the gradients in `missing` as missing, and the others in `which` as present."""
         starts_P = self._starts_P[which.start : which.stop]
         gradient_N.index_add_(0, starts_P, gradient_N.new_zeros(len(starts_P)))  # −0.0 + 0.0 = 0.0
-        for index in missing:
-            gradient_N[self.spans[index]][:1] = -0.0
+        _mark_starts(gradient_N, [self.spans[index] for index in missing])
 
-    def set_gradient(self, gradient_N: Tensor) -> None:
-        """Set every parameter's gradient from a vector, or to None if it is marked missing."""
-        gradient_N = gradient_N.to(self.device)
-        missing_P = is_missing(gradient_N[self._starts_P]).tolist()
+    def set_gradient(self, gradient_N: Tensor, has_all: bool = False) -> None:
+        """Set every parameter's gradient from a vector, or to None if it is marked missing.
+
+        `has_all` states that none is missing, which saves a wait for the device.
+        """
+        gradient_N = to_device(gradient_N, self.device)
+        missing_P = [False] * len(self.parameters)
+        if not has_all:
+            missing_P = is_missing(gradient_N[self._starts_P]).tolist()
+        if all(self._are_plain) and len({p.dtype for p in self.parameters}) == 1:
+            gradient_N = gradient_N.to(self.parameters[0].dtype)  # in one call
         parts = torch.split(gradient_N, self._sizes)
         for parameter, part, is_none, is_plain in zip(
             self.parameters, parts, missing_P, self._are_plain, strict=True
@@ -364,5 +386,52 @@ class TrainedParameters:
 def mark_missing(gradient_N: Tensor, layout: Layout, names: Iterable[str]) -> None:
     """Mark these parameters of a combined gradient as having no gradient."""
     spans = dict(layout.slices())
-    for name in names:
-        gradient_N[spans[name]][:1] = -0.0
+    _mark_starts(gradient_N, [spans[name] for name in names])
+
+
+def clear_marks(gradient_N: Tensor, layout: Layout) -> None:
+    """Mark every gradient as present. A codec can round a first value to −0.0."""
+    starts_P = _starts([span for _, span in layout.slices()], gradient_N)
+    gradient_N.index_add_(0, starts_P, gradient_N.new_zeros(len(starts_P)))
+
+
+def marked_missing(gradient_N: Tensor, layout: Layout) -> tuple[str, ...]:
+    """Return the parameters whose gradient is marked as missing."""
+    spans = _non_empty(layout)
+    are_missing = is_missing(gradient_N[_starts(spans.values(), gradient_N)]).tolist()
+    return tuple(compress(spans, are_missing))
+
+
+def zero_gradients(gradient_N: Tensor, layout: Layout) -> list[str]:
+    """Return the parameters whose gradient is zero throughout, with one wait for a device.
+
+    >>> zero_gradients(torch.tensor([0.0, 0.0, 2.0]), Layout(("a", "b"), ((1,), (2,))))
+    ['a']
+    """
+    if not (spans := _non_empty(layout)):
+        return []
+    if gradient_N.is_cpu:  # The first value rules out most of them.
+        firsts = gradient_N[_starts(spans.values(), gradient_N)].tolist()
+        pairs = zip(spans.items(), firsts, strict=True)
+        return [name for (name, span), first in pairs if not (first or gradient_N[span].any())]
+    norms_P = torch.stack(foreach_norm([gradient_N[span] for span in spans.values()], 1))
+    return [name for name, norm in zip(spans, norms_P.tolist(), strict=True) if not norm]
+
+
+def _non_empty(layout: Layout) -> dict[str, slice]:
+    return {name: span for name, span in layout.slices() if span.start < span.stop}
+
+
+def _starts(spans: Iterable[slice], like: Tensor) -> Tensor:
+    starts = [span.start for span in spans if span.start < span.stop]
+    return to_device(torch.tensor(starts, dtype=torch.long), like.device)
+
+
+def _mark_starts(gradient_N: Tensor, spans: Sequence[slice]) -> None:
+    if spans:
+        gradient_N.index_fill_(0, _starts(spans, gradient_N), -0.0)
+
+
+def _joined(parts: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
+    """Concatenate vectors. The result may be the only one of them itself."""
+    return (parts[0] if len(parts) == 1 else torch.cat([*parts])).to(dtype)

@@ -256,7 +256,7 @@ def test_a_save_reports_its_pause_and_packs_in_the_background(env: Any) -> None:
         messages.SendState(group_version=1, ticket=3, includes_model=False)
     )
     assert save.send(None) == effects.Now()
-    assert save.send(1.0) == effects.Now()  # for the report of any earlier rounds
+    assert isinstance(save.send(1.0), effects.Now)  # for the report of any earlier rounds
     assert save.send(1.0) == effects.Now()
     assert save.send(1.25) == effects.SendMessage(messages.StateCopied(ticket=3, pause_s=0.25))
     packed = save.send(None)

@@ -40,10 +40,11 @@ from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.tasks.base import MultiSourceTask
 from coterie.tasks.sharing.receiver import is_remote
+from coterie.training.checksums import digest_of
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.optimizer_state import learning_rate_of
-from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
+from coterie.training.serialization import Concatenation, as_vector, state_parts
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
@@ -181,7 +182,7 @@ class GroupMember:
 
     @property
     def vector_device(self) -> torch.device:
-        """The device of the updates. It is the CPU unless gradients are only averaged."""
+        """The device of the updates. It is the CPU unless the strategy keeps them on the GPU."""
         keeps_device = self.active_strategy.keeps_gradients_on_device
         return self.learner.trained.device if keeps_device else torch.device("cpu")
 
@@ -315,8 +316,10 @@ class GroupMember:
             return 0  # agents are meant to differ
         if self.strategy is not None and self.owned_task is None:  # with owners, all hold all
             shared = self.strategy.narrowed(self.layout)
-        parts = dict(zip(self.layout.names, self._global_parts(), strict=True))
-        return _hash_to_int(bytes_of(parts[name]) for name in shared.names)
+        trained = self.learner.trained
+        values = trained.parameters if self.global_params_N is None else self._global_parts()
+        parts = dict(zip(self.layout.names, values, strict=True))
+        return digest_of([parts[name] for name in shared.names], trained.dtype)
 
     def _global_parts(self) -> list[Tensor]:
         if self.global_params_N is None:
@@ -334,9 +337,9 @@ class GroupMember:
         self, work: RoundWork, run: Callable[[], T], batches: Batches
     ) -> effects.EffectGenerator[T]:
         """Run a computation on some batches, record its time, and return its value."""
-        began_s = yield effects.Now()
-        value: T = yield effects.Compute(run, tuple(map(len, batches)))
-        now_s = yield effects.Now()
+        began_s = yield effects.Now(awaits_device=False)
+        value: T = yield effects.Compute(run, tuple(map(len, batches)))  # awaits the device
+        now_s = yield effects.Now(awaits_device=False)
         self.record_compute(work, batches, now_s - began_s, now_s)
         return value
 
@@ -361,7 +364,7 @@ class GroupMember:
     def send_report(self) -> effects.EffectGenerator[None]:
         """Report the rounds that were committed since the last report."""
         message = self.pending_report.to_message(self.membership.version, self.get_granted_cores)
-        self.pending_report = PendingReport(started_at_s=(yield effects.Now()))
+        self.pending_report = PendingReport(started_at_s=(yield effects.Now(awaits_device=False)))
         if message is not None:
             rate = learning_rate_of(self.learner.optimizer)
             message = message.model_copy(update={"learning_rate": rate})

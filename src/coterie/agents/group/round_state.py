@@ -9,12 +9,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.leases import Lease, Span
+from coterie.machine.host_copies import HostCopy
 from coterie.sync import large_vectors
 from coterie.sync.exchange import SyncResult
 from coterie.sync.groups import Pipeline
@@ -175,6 +176,7 @@ class RoundWork:
     data_epoch: int = 0
     shares: RoundShares = NO_SHARES  # as they were when the round began
     batches: Batches = ()
+    has_all_gradients: bool = False  # whether it is known that no parameter's gradient is missing
     skip_reason: str = ""  # why it contributes nothing
     is_step_skipped: bool = False  # by a user's loop, on purpose
     missed_step_reason: str = ""  # why its fast-link group took a step without it
@@ -220,6 +222,19 @@ class RoundResult:
 NO_RESULT = RoundResult(0, None, {})
 
 
+class UpdateNorms(NamedTuple):
+    """How an agent's update compares with the result. The values may still be on their way."""
+
+    products: HostCopy  # the squared norms of the update and of the result, and their dot product
+    num_samples: float
+    weight_fraction: float
+
+    def read(self) -> tuple[float, float, float, float, float]:
+        """Return the five numbers of `RoundReport.norms`."""
+        own, agreed, product = self.products.wait().tolist()
+        return own, agreed, product, self.num_samples, self.weight_fraction
+
+
 @dataclass
 class PendingReport:
     """The work that an agent has done since its last report to the coordinator."""
@@ -235,7 +250,8 @@ class PendingReport:
     gap_s: float = 0.0
     started_at_s: float = 0.0
     digest: int | None = None
-    norms: tuple[float, float, float, float, float] | None = None  # see RoundReport
+    digest_s: float = 0.0
+    norms: UpdateNorms | None = None
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
     excess_cost: float = 0.0  # see RoundReport
@@ -329,7 +345,8 @@ class PendingReport:
             exchange_s=max(0.0, self.exchange_s),
             regroup_gap_s=self.gap_s,
             digest=self.digest,
-            norms=self.norms,
+            digest_s=self.digest_s,
+            norms=self.norms.read() if self.norms else None,
             trained=self.trained,
             excess_cost=self.excess_cost,
             compute_timings=tuple((n, k, max(0.0, s)) for n, k, s in self._latest_timings()),

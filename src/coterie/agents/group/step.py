@@ -15,7 +15,7 @@ Shape suffixes: N trainable parameters, F those of the round's fragment, K the s
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -37,6 +37,7 @@ from coterie.agents.group.round_state import (
     PendingSync,
     RoundResult,
     RoundWork,
+    UpdateNorms,
 )
 from coterie.agents.group.worker_groups import (
     between_fast_groups,
@@ -48,12 +49,19 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
 from coterie.errors import Aborted, NonFiniteError, TrainingError
 from coterie.leases import Lease
+from coterie.machine.host_copies import start_copy_to_host
+from coterie.machine.torch_internals import tree_map
 from coterie.sync import fragments, large_vectors
 from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncResult
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.strategy import LocalContribution, Memories
-from coterie.training.parameter_vector import mark_missing
+from coterie.training.parameter_vector import (
+    clear_marks,
+    mark_missing,
+    marked_missing,
+    zero_gradients,
+)
 from coterie.training.user_loop import LoopEnded, RoundPlan, StepSkipped
 from coterie.transport.control.messages import RoundSkipped
 from coterie.transport.data.nccl import have_own_gpus
@@ -61,6 +69,8 @@ from coterie.types import Layout, Message
 
 MIN_WEIGHT = 1e-30  # negligible, but still above zero as a float32
 NO_LEASE = Lease((), 1)
+# A round waits for its GPU's clock only after the computation and after the optimizer's step.
+HOST_TIME = effects.Now(awaits_device=False)
 
 
 def train_round(
@@ -93,10 +103,10 @@ def synchronize(member: GroupMember) -> EffectGenerator[None]:
     """Exchange the pending contribution, or wait for its exchange to end, and apply the result."""
     assert member.pending is not None
     contribution = member.pending.contribution
-    began_s = yield effects.Now()
+    began_s = yield HOST_TIME
     agreed, memory = yield from exchange(member, member.pending)
     abort = yield from _confirm_result(member)
-    contribution.work.exchange_s += (yield effects.Now()) - began_s
+    contribution.work.exchange_s += (yield HOST_TIME) - began_s
     if member.path.computation is not Computation.PIPELINE:  # it trains on its spares' samples too
         counted = tuple(name for name in member.cohort if agreed.weights.get(name, 0.0) > 0)
         member.cohort = counted or member.cohort
@@ -168,7 +178,7 @@ def compute(
         if isinstance(update_N, Outcome):
             return update_N
         # A sum is fast, and the single values have to be checked only if it overflows.
-        if not (update_N.sum().isfinite() or update_N.isfinite().all()):
+        if not (math.isfinite(update_N.detach().sum()) or update_N.isfinite().all()):
             raise NonFiniteError(f"The update of round {work.round} contains NaN or infinity.")
     except StepSkipped:  # as gradient scalers do, which is not a failure
         work.loss_sum, work.is_step_skipped = math.nan, True
@@ -213,6 +223,7 @@ def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[T
     loss, gradient_N = yield from member.timed(
         work, partial(member.learner.gradient, batch), [batch]
     )
+    work.has_all_gradients = member.learner.trained.has_all_gradients
     member.learner.release_gradients()
     work.loss_sum = loss * len(batch)
     return gradient_N
@@ -326,19 +337,23 @@ def _next_batches(
 def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGenerator[Contribution]:
     """Apply the transforms that precede the exchange, and weigh the update."""
     strategy, path = member.active_strategy, member.path
-    began_s = yield effects.Now()
+    began_s = yield HOST_TIME
     update_N = update_N.to(member.vector_device)
     global_params_N = update_N if member.global_params_N is None else member.global_params_N
     if member.global_params_N is not None and not work.skip_reason:
         torch.sub(global_params_N, update_N, out=update_N)
+    if not update_N.is_cpu:  # A new or restored memory is on the CPU.
+        member.memory = tree_map(lambda v: v if v is None else v.to(update_N.device), member.memory)
     ctx = member.step_context(work.round, work.shares)
     payload, memory = strategy.encode(update_N, global_params_N, member.memory, member.layout, ctx)
+    if strategy.codec is not None:  # Packets are cut and exchanged in main memory.
+        payload = payload.cpu()
     weight, private_P, missing = _weight(member, work), None, None
     if path.has_private_values:
         private_P = private_parameters.weigh_private_values(member, work, update_N, weight > 0)
-    work.exchange_s += (yield effects.Now()) - began_s
+    work.exchange_s += (yield HOST_TIME) - began_s
     if path.is_sliced and strategy.codec is not None:  # a retry needs only the packet
-        missing = find_missing(member, work.round, update_N)
+        missing = find_missing(member, work, update_N)
         update_N = update_N.new_zeros(1).expand(update_N.shape)
     return Contribution(work, weight, update_N, payload, memory, ctx, private_P, missing)
 
@@ -461,7 +476,7 @@ def commit(
     """Apply the result of a round and record it. From here on, the round's samples count."""
     work = contribution.work
     yield from member.report_if_separate(work.round, member.cohort)
-    began_s = yield effects.Now()
+    began_s = yield HOST_TIME
     if began_s > member.report_due_s(work.round) and not work.skip_reason:
         norms = update_norms(member, work, contribution, agreed.vector_K, agreed.weights)
         member.pending_report.norms = norms
@@ -490,13 +505,20 @@ def apply(
     own = LocalContribution(update_N, global_params_N, contribution.payload, is_counted)
     update_F, member.memory = strategy.apply(agreed.vector_K, own, memory, layout, ctx)
     if member.global_params_N is None:
-        member.learner.apply_gradient(update_F)
+        is_mean = strategy.keeps_gradients_on_device and agreed.private_P is None
+        _step_on(member, update_F, is_mean and is_counted and contribution.work.has_all_gradients)
         return
     round_layout = strategy.part(layout, contribution.work.round)
     global_params_F = fragments.take(global_params_N, layout, round_layout) - update_F
     member.global_params_N = fragments.put(global_params_N, global_params_F, layout, round_layout)
     del global_params_N, own, update_F  # each may be as large as the model
     _load_global_params(member, global_params_F, round_layout)
+
+
+def _step_on(member: GroupMember, gradient_N: Tensor, has_all: bool) -> None:
+    """Step on a gradient. A mean lacks no parameter's gradient if this agent's own lacks none."""
+    member.learner.trained.set_gradient(gradient_N, has_all)
+    member.learner.apply_gradient()
 
 
 def _load_global_params(member: GroupMember, global_params_F: Tensor, round_layout: Layout) -> None:
@@ -531,6 +553,7 @@ def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> Effect
     report.add_round(work, member.cohort)
     if work.round == member.digest_round:
         report.digest = member.digest()
+        report.digest_s = (yield HOST_TIME) - now_s
     is_due = now_s > member.report_due_s(work.round) or work.round in member.report_rounds
     if is_due or report.gap_s:
         yield from member.send_report()
@@ -556,7 +579,7 @@ def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor 
     yield from member.report_if_separate(work.round, member.cohort)
     loss = yield from member.timed(work, partial(learner.backward, batch), [batch])
     work.loss_sum = loss * len(batch)
-    began_s = yield effects.Now()
+    began_s = yield HOST_TIME
     if not math.isfinite(learner.trained.gradient_sum()):
         return _own_gradient(member)
     member.last_result = NO_RESULT
@@ -595,21 +618,23 @@ def _step_on_streamed_mean(
     report_due_s = member.report_due_s(work.round)
     try:
         yield from _connect_gpus(member)
-        began_s = yield effects.Now()
+        began_s = yield HOST_TIME
         loss, is_complete, computed_s = yield effects.StreamGradient(
             partial(learner.stream_gradient, batch, mean_N, factor), tuple(map(len, work.batches))
         )
     except Aborted:  # before the backward pass began
         return (yield from _compute_gradient(member, work))
-    is_agreed = is_complete and bool(mean_N.sum().isfinite())
+    is_agreed = is_complete and math.isfinite(mean_N.sum())
     abort = (yield from _confirm_result(member)) if is_agreed else None
-    now_s = yield effects.Now()
+    now_s = yield HOST_TIME
     work.loss_sum, work.exchange_s = loss * len(batch), now_s - began_s - computed_s
     if is_agreed:
         member.cohort, member.last_result = counted, RoundResult(work.round, mean_N, weights)
         if now_s > report_due_s:
             member.pending_report.norms = update_norms(member, work, None, mean_N, weights)
-        learner.apply_gradient(_transform_mean(member, work, mean_N))
+        is_mean = member.active_strategy.keeps_gradients_on_device
+        has_all = is_mean and learner.trained.has_all_gradients
+        _step_on(member, _transform_mean(member, work, mean_N), has_all)
     member.record_compute(work, [batch], computed_s, now_s)
     member.pending_report.edits_gradients = learner.edits_gradients
     if not is_agreed:
@@ -675,9 +700,6 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
         buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))
 
 
-UpdateNorms = tuple[float, float, float, float, float]  # see RoundReport
-
-
 def update_norms(
     member: GroupMember,
     work: RoundWork,
@@ -687,11 +709,8 @@ def update_norms(
 ) -> UpdateNorms | None:
     """Compare this agent's update with the result. Call it before the result is applied.
 
-    If `own` is None, the update is the gradient that is stored in the parameters.
-
-    Returns:
-        The squared norms of the update and of the result, their dot product, the agent's samples,
-            and its fraction of the total weight. None if the two cannot be compared.
+    If `own` is None, the update is the gradient that is stored in the parameters. The result is
+    None if the two cannot be compared.
     """
     strategy, layout = member.active_strategy, member.layout
     if not strategy.exchange.has_consensus or not work.num_samples:
@@ -700,45 +719,41 @@ def update_norms(
     counted = {name: weight for name, weight in weights.items() if weight > 0}
     if agreed_K.shape != (shared.size,) or member.name not in counted:
         return None
+    parts: Iterable[tuple[slice, Tensor]]
     if own is None:
-        square, product = member.learner.trained.gradient_products(agreed_K)
+        parts = member.learner.trained.gradient_runs()
     elif own.missing is not None and strategy.codec is not None:
-        square = product = 0.0
-        for where, sent in strategy.codec.decode_slices(own.payload, agreed_K, own.ctx):
-            square += float(sent.dot(sent))
-            product += float(sent.dot(agreed_K[where]))
+        parts = strategy.codec.decode_slices(own.payload, agreed_K, own.ctx)
     else:
-        own_K = fragments.take(own.update_N, layout, shared)
-        square, product = float(own_K.dot(own_K)), float(own_K.dot(agreed_K))
+        parts = [(slice(None), fragments.take(own.update_N, layout, shared))]
+    dots = [each.dot(other) for where, each in parts for other in (each, agreed_K[where])]
+    square, product = torch.stack(dots).view(-1, 2).sum(0) if dots else agreed_K.new_zeros(2)
+    products = start_copy_to_host(torch.stack([square, agreed_K.dot(agreed_K), product]).detach())
     weight_fraction = (
         counted[member.name] / sum(counted.values())
         if strategy.exchange.weighted
         else 1 / len(counted)
     )
-    return square, float(agreed_K.dot(agreed_K)), product, float(work.num_samples), weight_fraction
+    return UpdateNorms(products, float(work.num_samples), weight_fraction)
 
 
 # -- parameters without a gradient -----------------------------------------------------------------
 
 
-def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tuple[str, ...]:
+def find_missing(member: GroupMember, work: RoundWork, update_N: Tensor) -> tuple[str, ...]:
     """Return the shared parameters without a gradient, unless the result will show them anyway."""
     strategy = member.active_strategy
-    if not strategy.hides_missing_gradients:
+    if work.has_all_gradients or not strategy.hides_missing_gradients:
         return ()
-    shared = strategy.shared(member.layout, round_number)
-    return tuple(
-        name
-        for name, first in _first_values(fragments.take(update_N, member.layout, shared), shared)
-        if first == 0 and math.copysign(1, first) < 0
-    )
+    shared = strategy.shared(member.layout, work.round)
+    return marked_missing(fragments.take(update_N, member.layout, shared), shared)
 
 
 def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
     """Return the shared parameters that have no gradient in this agent's contribution."""
     if contribution.missing is not None:
         return list(contribution.missing)
-    return list(find_missing(member, contribution.work.round, contribution.update_N))
+    return list(find_missing(member, contribution.work, contribution.update_N))
 
 
 def with_missing(
@@ -753,23 +768,13 @@ def with_missing(
     strategy = member.active_strategy
     agreed, memory = yield from collective
     shared = strategy.shared(member.layout, contribution.work.round)
-    spans = dict(shared.slices())
-    zero = [
-        name
-        for name, first in _first_values(agreed.vector_K, shared)
-        if not first and not agreed.vector_K[spans[name]].any()
-    ]
-    if zero:
+    names = []
+    if zero := zero_gradients(agreed.vector_K, shared):
         missing = set(own_missing(member, contribution) if contribution.weight > 0 else zero)
-        num_present = agreed.vector_K.new_tensor([float(name not in missing) for name in zero])
+        num_present = torch.tensor([name not in missing for name in zero], dtype=torch.float32)
         if strategy.exchange.has_consensus:  # so that all agents have found the same zeros
             num_present = yield effects.AllReduce(num_present)
         names = [name for name, num in zip(zero, num_present.tolist(), strict=True) if not num]
-        mark_missing(agreed.vector_K, shared, names)
+    clear_marks(agreed.vector_K, shared)
+    mark_missing(agreed.vector_K, shared, names)
     return agreed, memory
-
-
-def _first_values(vector_K: Tensor, shared: Layout) -> list[tuple[str, float]]:
-    """Return the name and the first value of each non-empty parameter."""
-    starts = {name: span.start for name, span in shared.slices() if span.start < span.stop}
-    return list(zip(starts, vector_K[list(starts.values())].tolist(), strict=True))

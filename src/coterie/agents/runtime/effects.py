@@ -38,6 +38,8 @@ class WorkerEffect:
 class Now(WorkerEffect):
     """Return the time in seconds on a monotonic clock, once the device has finished its work."""
 
+    awaits_device: bool = True  # False if the device is idle, or its work is timed later
+
 
 @dataclass(frozen=True)
 class WallTime(WorkerEffect):

@@ -155,8 +155,8 @@ class AgentEffectExecutor:
     def __call__(self, effect: effects.Effect) -> Any:
         """Carry out an effect, and raise Aborted if a collective operation is aborted."""
         match effect:
-            case effects.Now():
-                return device_time_s()
+            case effects.Now(awaits_device):
+                return device_time_s() if awaits_device else time.perf_counter()
             case effects.WallTime():
                 return time.monotonic()
             case effects.CollectiveEndTime():
@@ -239,7 +239,7 @@ class AgentEffectExecutor:
         waited_s: Callable[[], float] = lambda: 0.0,
         is_limited: bool = True,  # whether the coordinator may find this agent stuck
     ) -> Any:
-        began_s = device_time_s()
+        began_s = time.perf_counter()
         self._client.computing_since_s = time.monotonic() if is_limited else None
         try:
             value = run()
@@ -273,11 +273,11 @@ class AgentEffectExecutor:
 
     def _stream_gradient(self, run: Callable[[Callable[[Tensor], None]], Any]) -> Any:
         sums = self._transports.p2p_transport.stream_all_reduce()
-        is_complete, began_s = True, device_time_s()
+        is_complete, began_s = True, time.perf_counter()
         try:
             value = self._compute(lambda: run(sums.add))
         finally:  # others have begun the same sums, even if this agent's computation failed
-            computed_s = device_time_s() - began_s
+            computed_s = time.perf_counter() - began_s  # `_compute` has waited for the device
             try:
                 sums.finish()
             except Aborted:

@@ -33,6 +33,7 @@ ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
 FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
 MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that round
 DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
+DIGEST_TIME_SHARE = 0.01  # Checks are rarer if they would take more of the slowest agent's time.
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
     *("every", "strategy", "batch", "parts", "least", "grid", "first_step"),
@@ -275,7 +276,9 @@ def _is_digest_due(run: Run) -> bool:
     Digests are not compared if CPUs and GPUs each apply the same gradient, since they round
     differently.
     """
-    is_due = run.now_s >= run.membership.last_digest_s + DIGEST_INTERVAL_S
+    costs_s = (run.membership.digest_costs_s.get(name, 0) for name in run.membership.group.members)
+    interval_s = max(DIGEST_INTERVAL_S, max(costs_s, default=0) / DIGEST_TIME_SHARE)
+    is_due = run.now_s >= run.membership.last_digest_s + interval_s
     kinds = {device.partition(" ")[0] for device in run.membership.group.devices}
     rounds_alike = len(kinds) < 2 or not run.planning.needs_equal_optimizers(run.layout)
     is_compared = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous

@@ -113,6 +113,7 @@ class GroupMembership(AgentRegistry):
         self.recovered_version = 0  # the group of the last recovery, which resolved earlier aborts
         self.digests: dict[int, dict[str, int]] = {}  # the agents' parameter digests by round
         self.last_digest_s = 0.0  # when they were requested
+        self.digest_costs_s: dict[str, float] = {}  # the time that each agent's last one took
 
         self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()

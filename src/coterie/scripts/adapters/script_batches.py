@@ -20,7 +20,12 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from coterie.scripts.adapters.refusals import real_ranks_needed
-from coterie.scripts.user_loop.prefetch import BatchFetcher, fetch_batch, unpack_samples
+from coterie.scripts.user_loop.prefetch import (
+    BatchFetcher,
+    fetch_batch,
+    pin_if_asked,
+    unpack_samples,
+)
 from coterie.scripts.user_loop.worker_streams import uncollated
 from coterie.tasks.datasets.passes import seeded_rng
 
@@ -97,9 +102,8 @@ class ScriptBatches:
 
     def fetch(self, items: Items) -> Any:
         """Fetch and collate a batch or a part of one."""
-        if self._is_stream:
-            return self._loader.collate_fn(list(items))
-        return self._fetcher.fetch(items)
+        batch = self._loader.collate_fn([*items]) if self._is_stream else self._fetcher.fetch(items)
+        return pin_if_asked(self._loader, batch)
 
     def fetch_here(self, items: Items) -> Any:
         """Fetch samples in this process, without disturbing what workers prefetch."""

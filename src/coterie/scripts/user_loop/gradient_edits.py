@@ -17,6 +17,7 @@ from torch import Tensor
 
 from coterie.errors import JobError
 from coterie.machine.torch_internals import has_tensor_hooks, write_count
+from coterie.training.checksums import Checksums
 
 EDIT_AFTER_CLIP_ERROR = (
     "The script changes gradients after it has clipped them, but Coterie defers clipping until the "
@@ -30,7 +31,28 @@ _unscale = torch.amp.GradScaler.unscale_
 
 class _Mark(NamedTuple):
     version: int
-    checksum: int
+    checksum: int | bytes
+
+
+class _Reading:
+    """The versions and checksums of gradients. Those on a GPU stay there until they are needed."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        gradients = {id(p): p.grad for p in parameters if p.grad is not None}
+        self._versions = {key: write_count(each) for key, each in gradients.items()}
+        values = [
+            each.coalesce().values() if each.is_sparse else each for each in gradients.values()
+        ]
+        self._sums: list[int] = []
+        self._on_gpu = None if all(each.is_cpu for each in values) else Checksums(values)
+        if values and self._on_gpu is None:
+            self._sums = torch.stack([*map(_checksum, values)]).tolist()
+
+    def marks(self, next_needed: _Reading | None = None) -> dict[int, _Mark]:
+        """Return the mark of each gradient. `next_needed` shares the wait for the GPU."""
+        other = next_needed._on_gpu if next_needed else None
+        sums: Sequence[int | bytes] = self._on_gpu.read(other) if self._on_gpu else self._sums
+        return dict(zip(self._versions, map(_Mark, self._versions.values(), sums), strict=True))
 
 
 class GradientWatch:
@@ -39,7 +61,7 @@ class GradientWatch:
     def __init__(self, get_parameters: Callable[[], Sequence[Tensor]], may_drop: bool) -> None:
         """With `may_drop`, setting a gradient to None does not count as an edit."""
         self._get_parameters, self.may_drop = get_parameters, may_drop
-        self._marks: dict[int, _Mark] | None = None
+        self._marks: _Reading | None = None
         self._clipped: set[int] = set()  # the parameters whose clipping was deferred
         self.has_edits = False
 
@@ -68,9 +90,10 @@ class GradientWatch:
 
     def compare(self) -> None:
         """Look for edits, and raise JobError for one that follows deferred clipping."""
-        if (before := self._marks) is None:
+        if (earlier := self._marks) is None:
             return
-        self._marks = now = self._read()
+        self._marks = self._read()
+        before, now = earlier.marks(self._marks), self._marks.marks()
         if (clipped := self._clipped_sums(now)) and clipped != self._clipped_sums(before):
             raise JobError(EDIT_AFTER_CLIP_ERROR)
         self.has_edits |= not now.items() <= before.items() if self.may_drop else now != before
@@ -79,20 +102,16 @@ class GradientWatch:
         """Stop comparing until the next backward pass."""
         self._marks = None
 
-    def _read(self) -> dict[int, _Mark]:
-        gradients = {id(p): p.grad for p in self._get_parameters() if p.grad is not None}
-        sums = [_checksum(gradient) for gradient in gradients.values()]
-        values = torch.stack([each.to(sums[0].device) for each in sums]).tolist() if sums else []
-        marks = map(_Mark, map(write_count, gradients.values()), values)
-        return dict(zip(gradients, marks, strict=True))
+    def _read(self) -> _Reading:
+        return _Reading(self._get_parameters())
 
-    def _clipped_sums(self, marks: dict[int, _Mark]) -> list[int]:
+    def _clipped_sums(self, marks: dict[int, _Mark]) -> list[int | bytes]:
         return [mark.checksum for key, mark in marks.items() if key in self._clipped]
 
 
 def _checksum(gradient: Tensor) -> Tensor:
     """Add up the bits as integers, because a sum of floats would round small edits away."""
-    values = gradient.detach().coalesce().values() if gradient.is_sparse else gradient.detach()
+    values = gradient.detach()
     values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
     dtype = _INTEGERS[values.element_size()]
     return values.view(dtype).sum(dtype=dtype)

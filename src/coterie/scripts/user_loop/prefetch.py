@@ -6,12 +6,13 @@ a part of the next batch while the script trains on the current one.
 
 from __future__ import annotations
 
+import copy
 import multiprocessing
 import os
 import random
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,6 +23,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.torch_device import active_accelerator
 from coterie.machine.torch_internals import tree_map
 from coterie.tasks.datasets.passes import Streamed
 from coterie.tasks.datasets.samples import MapStyle
@@ -43,6 +45,25 @@ def fetch_batch(
     return loader.collate_fn(
         fetch_many(list(indices)) if fetch_many else [dataset[i] for i in indices]
     )
+
+
+def pin_if_asked(loader: DataLoader[Any], batch: Any) -> Any:
+    """Pin the parts of a batch that are in main memory, if the loader has `pin_memory`."""
+    return _pinned(batch) if loader.pin_memory and active_accelerator() == "cuda" else batch
+
+
+def _pinned(batch: Any) -> Any:
+    def pin(leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return leaf.pin_memory() if leaf.is_cpu else leaf
+        if isinstance(leaf, MutableMapping):  # such as a tokenizer's output
+            leaf = copy.copy(leaf)
+            leaf.update({key: _pinned(value) for key, value in leaf.items()})
+        elif hasattr(leaf, "pin_memory") and not hasattr(leaf, "to"):  # Others may have been moved.
+            return leaf.pin_memory()
+        return leaf
+
+    return tree_map(pin, batch)
 
 
 @dataclass(frozen=True)

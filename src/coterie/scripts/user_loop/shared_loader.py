@@ -22,7 +22,7 @@ from coterie.errors import JobError
 from coterie.scripts.user_loop.drawn_batches import UNTRAINED_ERROR, DrawnSamples
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.micro_batches import NUM_FILLER, split_batch
-from coterie.scripts.user_loop.prefetch import BatchFetcher, fetch_batch
+from coterie.scripts.user_loop.prefetch import BatchFetcher, fetch_batch, pin_if_asked
 from coterie.scripts.user_loop.proxies import LoaderProxy
 from coterie.scripts.user_loop.read_ahead import SKIPPED_WARNING, Pace
 from coterie.scripts.user_loop.thread_handoff import StartWorker
@@ -254,7 +254,7 @@ class SharedLoader(LoaderProxy):
         return self._deliver(self._fetcher.fetch(indices))
 
     def _deliver(self, batch: Any) -> Any:
-        batch = to_device(batch, self._device)
+        batch = pin_if_asked(self._loader, to_device(batch, self._device))
         if self._loop.pace is Pace.UNKNOWN:
             self._loop.tracer.note(batch)
         return batch

@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
@@ -55,6 +56,7 @@ class Codec(Pack):
     """
 
     divisible: ClassVar[bool] = True  # whether parts of a vector can be packed separately
+    runs_on_gpu: ClassVar[bool] = False  # If so, it also decodes packets from main memory there.
     block: int = 1  # packets can be cut at multiples of this and of 8 values
     pack_ns: ClassVar[float] = 2.0  # per value, measured by bench_codecs.py
     unpack_ns: ClassVar[float] = 2.2
@@ -240,6 +242,14 @@ def as_bytes(values: Tensor) -> Tensor:
 def from_bytes(packed: Tensor, dtype: torch.dtype) -> Tensor:
     """Copy bytes into a tensor of `dtype`. A view would fail if the packet is not aligned."""
     return packed.clone().view(dtype)
+
+
+def next_to(packed: Tensor, like: Tensor) -> Tensor:
+    """Return a packet on the device of `like`. Packets never change, so nothing has to wait."""
+    if packed.is_cpu and like.is_cuda:
+        with suppress(RuntimeError):  # The system limits pinned memory.
+            packed = packed.pin_memory()
+    return packed.to(like.device, non_blocking=like.is_cuda)
 
 
 def concatenate(parts: Sequence[Tensor], like: Tensor) -> Tensor:

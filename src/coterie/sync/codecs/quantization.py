@@ -22,6 +22,7 @@ from coterie.sync.codecs.base import (
     as_bytes,
     check_packet_size,
     from_bytes,
+    next_to,
     raise_unless_finite,
 )
 from coterie.sync.transforms import TINY, is_count
@@ -154,20 +155,22 @@ class Blockwise(Codec):
             packed[:header_bytes].view(self._scale_dtype(delta_N)),
             packed[header_bytes:],
         )
-        scratch = delta_N[:0].float()
+        scratch, largest = delta_N[:0].float(), delta_N[:0].float().new_zeros(())
         for slab in slabs(delta_N, block):
             blocks_KB, scratch = _as_blocks(delta_N[slab], block, scratch)
             peak_K = self._block_magnitudes(blocks_KB, slab.stop - slab.start)
-            raise_unless_finite(bool(peak_K.isfinite().all()), self)
+            largest = largest.maximum(peak_K.amax())
             block_range = slice(slab.start // block, -(-slab.stop // block))
             scale_K1 = scales_K[block_range].copy_(self._scale(peak_K))[:, None].float()
             codes_N = self._quantize(blocks_KB, scale_K1, ctx).flatten()[: slab.stop - slab.start]
             self._write_codes(codes_N, codes, slab)
+        raise_unless_finite(math.isfinite(largest), self)
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
         num, block = like_N.numel(), self._block_size(like_N.numel())
         check_packet_size(packed, self.packet_bytes(num))
+        packed = next_to(packed, like_N)
         header_bytes, code_bits = self._header_bytes(num), self._code_bits()
         scales_K = from_bytes(packed[:header_bytes], self._scale_dtype(like_N)).float()
         out_N = like_N.new_empty(num)
@@ -279,6 +282,7 @@ class Fp16(Codec):
     tensor([ 1.0000e+00, -2.5000e+00,  6.5504e+04])
     """
 
+    runs_on_gpu: ClassVar[bool] = True
     pack_ns: ClassVar[float] = 0.6
     unpack_ns: ClassVar[float] = 1.8
 
@@ -314,6 +318,7 @@ class Bf16(Codec):
     tensor([ 1.0000e+00, -2.5000e+00,  9.9840e-31])
     """
 
+    runs_on_gpu: ClassVar[bool] = True
     pack_ns: ClassVar[float] = 0.8
     unpack_ns: ClassVar[float] = 1.8
 
@@ -355,6 +360,7 @@ class Int8(Blockwise):
     """
 
     block: int = 1024
+    runs_on_gpu: ClassVar[bool] = True
     pack_ns: ClassVar[float] = 0.8
     unpack_ns: ClassVar[float] = 2.2
 
@@ -419,8 +425,7 @@ class Stochastic(Blockwise):
             return super().encode(delta_N, ctx)
         packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(delta_N.numel()))
         out_N = packed.view(delta_N[:0].short().dtype)
-        for slab in slabs(delta_N, 1):
-            slab_N = _clamp_finite(delta_N[slab], BF16_MAX, self)
+        for slab, slab_N in _clamped_slabs(delta_N, BF16_MAX, self):
             bits_N = slab_N.view(delta_N[:0].int().dtype)
             # The random lower half carries over with a probability equal to the remainder.
             bits_N.add_(_random_int16(slab_N, ctx.generator)).add_(1 << 15)
@@ -482,18 +487,21 @@ def _random_int16(like_N: Tensor, generator: torch.Generator | None) -> Tensor:
     return words.view(like_N[:0].short().dtype)[: like_N.numel()]
 
 
-def _clamp_finite(values_N: Tensor, largest: float, codec: Codec) -> Tensor:
-    """Return a float32 copy clamped to ±largest, or raise TrainingError for NaN and infinity."""
-    slab_N = values_N.to(values_N[:0].float().dtype, copy=True)
-    raise_unless_finite(bool(peaks(slab_N[None]).isfinite().all()), codec)
-    return slab_N.clamp_(-largest, largest)
+def _clamped_slabs(values_N: Tensor, limit: float, codec: Codec) -> Iterator[tuple[slice, Tensor]]:
+    """Yield float32 copies clamped to ±limit, and then raise TrainingError for NaN and infinity."""
+    largest = values_N[:0].float().new_zeros(1)
+    for slab in slabs(values_N, 1):
+        slab_N = values_N[slab].to(largest.dtype, copy=True)
+        largest = largest.maximum(peaks(slab_N[None]))
+        yield slab, slab_N.clamp_(-limit, limit)
+    raise_unless_finite(math.isfinite(largest), codec)
 
 
 def _cast_to_packet(values_N: Tensor, dtype: torch.dtype, largest: float, codec: Codec) -> Tensor:
     """Cast a vector to `dtype` and return its bytes. Values beyond `largest` saturate."""
     out_N = values_N.new_empty(values_N.numel(), dtype=dtype)
-    for slab in slabs(values_N, 1):
-        out_N[slab].copy_(_clamp_finite(values_N[slab], largest, codec))
+    for slab, slab_N in _clamped_slabs(values_N, largest, codec):
+        out_N[slab].copy_(slab_N)
     return as_bytes(out_N)
 
 
@@ -501,7 +509,7 @@ def _cast_from_packet(packed: Tensor, dtype: torch.dtype, like_N: Tensor) -> Ten
     """Return the values in a packet, in the dtype of `like_N`."""
     size = like_N[:0].to(dtype).element_size()
     check_packet_size(packed, size * like_N.numel())
-    out_N = like_N.new_empty(like_N.numel())
+    packed, out_N = next_to(packed, like_N), like_N.new_empty(like_N.numel())
     for slab in slabs(like_N, 1):
         out_N[slab].copy_(from_bytes(packed[size * slab.start : size * slab.stop], dtype))
     return out_N

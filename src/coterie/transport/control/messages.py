@@ -228,6 +228,7 @@ class RoundReport(WireMessage):
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # a digest of the state after the last round, if requested
+    digest_s: NonNegative = 0.0  # the time that it took
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
