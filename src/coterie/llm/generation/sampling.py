@@ -17,8 +17,8 @@ Logits = NDArray[np.float32]
 
 MIN_TEMPERATURE = 1e-5  # Dividing by less could overflow, and the choice is greedy anyway.
 NOT_FINITE = (
-    "The model computed logits that are not finite. Check whether its training diverged, or load "
-    "it in float32."
+    "The model computed logits that are not finite. Check whether its training diverged. On a GPU, "
+    "set COTERIE_PRECISION to bfloat16 or float32."
 )
 NO_TOKEN = (
     "The model has no token that continues the response under its schema. Simplify the schema."

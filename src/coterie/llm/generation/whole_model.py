@@ -30,6 +30,7 @@ from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
 from coterie.machine.host_copies import to_device
+from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
 
@@ -173,7 +174,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
             return choice
     raise UnsupportedModel(
         f"Coterie cannot reproduce the logits that {type(part.model).__name__} generates from. Use "
-        "a causal language model whose weights are finite."
+        f"a causal language model whose weights are finite. {FLOAT16_REMEDY}"
     )
 
 

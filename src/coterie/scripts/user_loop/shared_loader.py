@@ -68,6 +68,7 @@ class SharedLoader(LoaderProxy):
     ) -> None:
         self._loader, self._loop, self._start_worker = loader, loop, start_worker
         self._device, self._warn = torch.device(device), warn
+        self.moves_batches = True  # A script that places its own model also places its batches.
         self._samples: Any = loader.dataset if samples is None else samples
         self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
         self._first_sizes: dict[str, int] = {}  # in the first epoch
@@ -254,7 +255,8 @@ class SharedLoader(LoaderProxy):
         return self._deliver(self._fetcher.fetch(indices))
 
     def _deliver(self, batch: Any) -> Any:
-        batch = pin_if_asked(self._loader, to_device(batch, self._device))
+        batch = to_device(batch, self._device) if self.moves_batches else batch
+        batch = pin_if_asked(self._loader, batch)
         if self._loop.pace is Pace.UNKNOWN:
             self._loop.tracer.note(batch)
         return batch

@@ -33,6 +33,7 @@ from coterie.errors import JobError
 from coterie.llm.chat_examples import tokenize_file
 from coterie.llm.loss import mean_loss
 from coterie.llm.packing import count_labels
+from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.extra_column import read_with_column
@@ -118,10 +119,14 @@ def _evaluate_conversations(trained: TrainedModel, path: Path | DataSource, use:
     stop_ids = listed_ids(module.generation_config.eos_token_id)
     examples, notes = tokenize_file(path, tokenizer, min(filter(None, limits)), options, stop_ids)
     warn(path, [note.removeprefix(f"{path}: ") for note in notes])
-    # Half precision is slow on most CPUs.
-    loss = mean_loss(trained.module.float(), examples, vision=options.vision)
+    if device_of(module).type == "cpu":  # Half precision is slow on most CPUs.
+        module.float()
+    loss = mean_loss(module, examples, vision=options.vision)
     if not math.isfinite(loss):
-        raise JobError(f"The model's loss on {path} is {loss}. Choose other weights with --step.")
+        raise JobError(
+            f"The model's loss on {path} is {loss}. Choose other weights with --step. "
+            f"{FLOAT16_REMEDY}"
+        )
     metrics = {TEST_LOSS: loss, "perplexity": math.exp(min(loss, 700))}
     return Scores(metrics, {"samples": len(examples), "tokens": count_labels(examples)})
 

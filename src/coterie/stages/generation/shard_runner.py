@@ -36,6 +36,7 @@ from coterie.llm.generation.runner import example_pass, positions_of
 from coterie.llm.generation.scheduler import Chunk
 from coterie.llm.generation.standard_attention import Attention
 from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import base_model
 from coterie.shards.causal_lm import CausalShard
 from coterie.stages.generation.packed_head import pack_head
@@ -102,7 +103,7 @@ def choose_shard_runner(
         return choice
     raise JobError(
         f"Coterie cannot reproduce the outputs of {type(part.model).__name__} with a KV cache. "
-        "Check that its weights are finite, or serve it on one machine."
+        f"Check that its weights are finite, or serve it on one machine. {FLOAT16_REMEDY}"
     )
 
 
