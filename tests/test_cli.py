@@ -220,7 +220,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         ],
         "join": [
             *("endpoint", "words", "--key", "--name", "--root", "--threads", "--allow", "--data"),
-            *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory", "--at", "--stay"),
+            *("--yes", "--wait", "--edge", "--runs", "--accept-code", "--memory"),
+            *("--all-gpus", "--at", "--stay"),
         ],
         "pairings": ["--revoke", "--json"],
         "cache": ["--json"],

@@ -9,7 +9,7 @@ import torch
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.launch import self_test
+from coterie.launch.self_test import layers, report
 from tests.support import stand_in_gpu as gpu
 
 aten = torch.ops.aten
@@ -17,7 +17,13 @@ aten = torch.ops.aten
 
 @pytest.fixture(autouse=True)
 def _few_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(self_test, "NUM_STEPS", 2)
+    """Leave the runs and the costs to tests/gpu."""
+
+    def only_layers(device, folder):
+        return {name: (check, ()) for name, check in layers.checks(device).items()}
+
+    monkeypatch.setattr(layers, "NUM_STEPS", 2)
+    monkeypatch.setattr(report, "all_checks", only_layers)
 
 
 def test_a_correct_device_passes() -> None:
@@ -29,7 +35,17 @@ def test_a_correct_device_passes() -> None:
 
 def test_the_report_says_when_no_gpu_was_tested(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COTERIE_DEVICE", "cpu")
-    assert "none was tested" in self_test.run_self_test().lines()[-1]
+    assert "none was tested" in report.run_self_test().lines()[-1]
+
+
+def test_a_check_that_needs_an_extra_is_skipped_with_the_remedy(monkeypatch) -> None:
+    monkeypatch.setattr("coterie.config.installed._is_installed", lambda package: False)
+    checks = {"generation": (pytest.fail, report.LANGUAGE_PACKAGES)}
+    monkeypatch.setattr(report, "all_checks", lambda *_: checks)
+    result = CliRunner().invoke(app, ["doctor", "--self-test"])
+    assert result.exit_code == 0
+    assert "skipped" in result.output
+    assert "pip install 'coterie[llm]'" in result.output
 
 
 def test_wrong_and_missing_kernels_fail_the_checks_that_use_them() -> None:

@@ -99,12 +99,12 @@ def launch(
 
 
 def _announce_device(job: Job) -> None:
-    if job.engine.kind != "local" or job.agents.local == 0:
+    if job.engine.kind != "local":
         return
     is_alone = job.agents.local in ("auto", 1) and not job.agents.remote and job.script is None
     if is_alone and may_use_gpu():  # It probably trains here, so no child needs to ask PyTorch.
         import_torch("coterie.machine.torch_device")
-    announce_device()
+    announce_device(num_agents=None if job.agents.local == "auto" else job.agents.local)
 
 
 def _check_backup(job: Job) -> None:

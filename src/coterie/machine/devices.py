@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib import metadata
 from itertools import takewhile
 
@@ -152,12 +152,13 @@ def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[st
     )
 
 
-def device_notice(named_device: str = "") -> list[str]:
-    """Return the lines that name the device, and warn about a GPU that cannot be used."""
+def device_notice(named_device: str = "", num_agents: int | None = None) -> list[str]:
+    """Return the lines that name the devices of some agents, and any GPU that cannot be used."""
     if named_device:
         return [f"Device: {named_device}"]
     devices = find_devices()
-    lines = [f"Device: {devices.describe()}"]
+    used = devices.gpus[: num_agents if devices.kind == "cuda" else 1]
+    lines = [f"Device: {replace(devices, gpus=used).describe()}"]
     if not devices.gpus and (problem := unused_gpu_problem(devices, resources.gpus())):
         found, remedy = problem
         lines.append(
@@ -167,10 +168,10 @@ def device_notice(named_device: str = "") -> list[str]:
     return lines
 
 
-def announce_device(named_device: str = "") -> None:
+def announce_device(named_device: str = "", num_agents: int | None = 1) -> None:
     """Print `device_notice` on stderr once. Logs get it only where there may be a choice."""
-    if sys.stderr is not None and (sys.stderr.isatty() or may_have_gpu()):
-        _print_once("\n".join(device_notice(named_device)))
+    if num_agents != 0 and sys.stderr is not None and (sys.stderr.isatty() or may_have_gpu()):
+        _print_once("\n".join(device_notice(named_device, num_agents)))
 
 
 @functools.cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,7 +25,8 @@ def doctor(
         bool,
         typer.Option(
             "--self-test",
-            help="Train small models on this machine's GPU, and compare with the CPU.",
+            help="Train, fine-tune and generate with tiny models on this machine's GPU. Compare "
+            "the results with the CPU, and the speed and memory with plain PyTorch.",
         ),
     ] = False,
     listen: Annotated[
@@ -52,12 +54,17 @@ def doctor(
 
 def _check_machine(listen: str | None, self_test: bool) -> Any:
     if self_test:
-        from coterie.launch.self_test import run_self_test
+        from coterie.launch.self_test.report import run_self_test
 
-        return run_self_test()
+        return run_self_test(_show_progress)
     from coterie.machine.doctor import examine
 
     return examine("127.0.0.1:0" if listen is None else listen)
+
+
+def _show_progress(name: str) -> None:
+    if sys.stderr.isatty():
+        print(f"Checking: {name}", file=sys.stderr, flush=True)
 
 
 def _check_run(address: str, key_option: str | None) -> Any:

@@ -7,9 +7,9 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,7 +21,9 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, Memory, RunsFolder, command_
 from coterie.errors import JobError, JoinError
 from coterie.machine.addresses import address_towards, parse_join_address
 from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
+from coterie.machine.devices import announce_device, visible_gpus
 from coterie.machine.memory_limit import limit_environment
+from coterie.machine.resources import granted_cores
 from coterie.machine.torch_import import import_torch
 
 if TYPE_CHECKING:
@@ -103,6 +105,12 @@ class LendOptions(GuestOptions):
         ),
     ] = False
     memory: Memory = None
+    all_gpus: Annotated[
+        bool,
+        typer.Option(
+            "--all-gpus", help="Join with one agent for each GPU, instead of only the first GPU."
+        ),
+    ] = False
     at: Annotated[
         str,
         typer.Option(
@@ -135,7 +143,8 @@ class LendOptions(GuestOptions):
             f"--{n}={value}" for n, value in values.items() if value != getattr(LendOptions, n)
         ]
         given += [f"--allow={module}" for module in self.allow or ()]
-        return [*given, "--accept-code"] if self.accept_code else given
+        flags = {"--accept-code": self.accept_code, "--all-gpus": self.all_gpus}
+        return [*given, *(flag for flag, is_set in flags.items() if is_set)]
 
 
 @expand_options(LendOptions)
@@ -182,6 +191,8 @@ def join(
             endpoint, key = _redeem(target, _choose_name(name), options)
         if options.is_guest:
             join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
+        elif options.all_gpus and len(gpus := visible_gpus()) > 1:
+            _join_with_gpus(endpoint, _read_key(key), _choose_name(name), options, gpus)
         else:
             _join_as_agent(endpoint, key, name, options, beside)
 
@@ -200,6 +211,8 @@ def _check_options(target: str, is_address: bool, name: str | None, options: Len
     limit_environment(options.memory)
     if options.is_guest and (options.accept_code or name):
         raise JobError(_NOT_FOR_GUESTS)
+    if options.is_guest and options.all_gpus:
+        raise JobError("A guest trains on one device. Remove --all-gpus.")
     if options.is_guest and options.stay:
         raise JobError("A guest has to agree to each federation separately. Remove --stay.")
 
@@ -230,6 +243,24 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
     stay(agent_name)
 
 
+def _join_with_gpus(
+    endpoint: str, key: Path | JoinKey, name: str, options: LendOptions, gpus: Sequence[str]
+) -> None:
+    from coterie.launch.gpu_agents import join_with_gpus
+
+    _check_access(endpoint, key, name, options.wait)
+    threads = options.threads or max(1, int(granted_cores()) // len(gpus))
+    arguments = replace(options, all_gpus=False, threads=threads).agent_arguments()
+    if exit_code := join_with_gpus([endpoint, *arguments], key, name, gpus):
+        raise typer.Exit(exit_code)
+
+
+def _announce_agent_device() -> None:
+    announce_device()
+    if (num_gpus := len(visible_gpus())) > 1:
+        print(f"To join with all {num_gpus} GPUs, add --all-gpus.", file=sys.stderr, flush=True)
+
+
 def _join_as_agent(
     endpoint: str, key: str | None, name: str | None, options: LendOptions, beside: str
 ) -> None:
@@ -249,6 +280,8 @@ def _join_as_agent(
         import_torch(AGENT_MODULE)
         from coterie.launch import agent_process as agent
 
+        if not int(pid):
+            _announce_agent_device()
         allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
@@ -367,6 +400,7 @@ def _take_part(
 
     name, terms = agreed.name, agreed.terms
     job = terms.job_at(str(options.root.resolve()))
+    announce_device()
     torch.set_num_threads(options.threads or torch.get_num_threads())
     folder = options.edge or options.runs / f"{job.name}-{name}-{connection.run_id}"
     make_run = EdgeRun if options.edge else GuestRun

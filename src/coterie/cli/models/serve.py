@@ -84,7 +84,7 @@ def serve(
             for each in source if options.wait else ():
                 wait_until(partial(_has_weights, each, options.step, runs), f"weights in {each}")
             found = sources.find_sources(source, runs)
-            announce_device(options.device)
+            announce_device(options.device, options.num_local)
             names = [options.name or each.name for each in found]
             with (
                 open_dashboard(options.dashboard, write_output) as show_run,

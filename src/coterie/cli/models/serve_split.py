@@ -91,7 +91,7 @@ def open_on_agents(name: str, options: SplitOptions, runs: Path) -> Iterator[Lan
 
     warn_if_newer_run(name, runs)
     source = Source.find(name, runs)
-    announce_device(options.device)
+    announce_device(options.device, options.num_local)
     pool = _pool_settings(options, source)
     service = GenerationService(source, options.step, options.use_keys, max_running=1)
     settings = replace(_split_settings(options, source), on_change=tell)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import math
-import platform
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -13,64 +10,21 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-import coterie
-from coterie.machine.torch_device import best_device, device_time_s, free_bytes
+from coterie.launch.self_test.comparison import Check, Outcome, compare
+from coterie.machine.torch_device import device_time_s, free_bytes
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.serialization import copy_to_cpu
 
 NUM_STEPS, BATCH, WIDTH, NUM_CLASSES = 6, 16, 8, 3
-# This is relative to the change of the weights. GPUs may round convolutions to 10 bits (TF32).
-TOLERANCE = 0.01
 # With the default epsilon, Adam would amplify the rounding errors of gradients near zero.
 _ADAM = partial(torch.optim.AdamW, lr=0.01, eps=1e-3)
 _SGD = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
 
 
-@dataclass(frozen=True)
-class CheckResult:
-    """The result of one comparison."""
-
-    name: str
-    passed: bool
-    detail: str
-
-
-@dataclass(frozen=True)
-class SelfTestReport:
-    """The results of all comparisons, and the setup on which they ran."""
-
-    device: str
-    system: str
-    checks: tuple[CheckResult, ...]
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether all checks passed."""
-        return all(check.passed for check in self.checks)
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the report as plain values for JSON."""
-        return {"healthy": self.is_healthy, **asdict(self)}
-
-    def lines(self) -> list[str]:
-        """Return the report as lines of text."""
-        rows = [f"{c.name:<26}{'ok' if c.passed else 'FAILED':<8}{c.detail}" for c in self.checks]
-        if not self.is_healthy:
-            verdict = f"Training on {self.device} failed the test. Update PyTorch"
-            on_cpu = " and the driver, or set COTERIE_DEVICE=cpu to train on the CPU."
-            verdict += "." if self.device == "cpu" else on_cpu
-        elif self.device == "cpu":
-            verdict = "Training works on the CPU. No GPU is in use, so none was tested."
-        else:
-            verdict = f"Training on {self.device} agrees with the CPU within {TOLERANCE:.0%}."
-        return [f"Device: {self.device}", self.system, *rows, verdict]
-
-
-def run_self_test() -> SelfTestReport:
-    """Run all checks on the device that agents would use."""
-    device = best_device()
-    checks: dict[str, Callable[[str], tuple[Tensor, Tensor]]] = {
+def checks(device: str) -> dict[str, Check]:
+    """Return the checks, which compare the change of the weights in float32."""
+    pairs: dict[str, Callable[[str], tuple[Tensor, Tensor]]] = {
         "linear layers, AdamW": partial(_train_on_both, _dense, _ADAM),
         "convolution, BatchNorm": partial(_train_on_both, _convolutional, _SGD),
         "attention, LayerNorm": partial(_train_on_both, _attention, _SGD),
@@ -79,29 +33,15 @@ def run_self_test() -> SelfTestReport:
         "resume on CPU": lambda device: _resume(_dense, device, "cpu"),
         "resume with dropout": lambda device: _resume(partial(_dense, 0.5), device, device),
     }
-    results = [_run(name, partial(_compare, check, device)) for name, check in checks.items()]
-    results.append(_run("memory and clock", partial(_measure, device)))
-    system = (
-        f"Coterie {coterie.__version__}, PyTorch {torch.__version__}, Python "
-        f"{platform.python_version()}, {platform.system()} {platform.machine()}"
-    )
-    return SelfTestReport(device, system, tuple(results))
+    compared = {name: partial(_compare, pair, device) for name, pair in pairs.items()}
+    return {**compared, "memory and clock": partial(_measure, device)}
 
 
-def _run(name: str, check: Callable[[], tuple[bool, str]]) -> CheckResult:
-    try:
-        return CheckResult(name, *check())
-    except Exception as error:  # Backends raise many types, and the other checks should still run.
-        return CheckResult(name, False, f"{type(error).__name__}: {error!s:.300}")
+def _compare(pair: Callable[[str], tuple[Tensor, Tensor]], device: str) -> Outcome:
+    return compare(*pair(device))
 
 
-def _compare(check: Callable[[str], tuple[Tensor, Tensor]], device: str) -> tuple[bool, str]:
-    found_N, expected_N = check(device)
-    error = float((found_N - expected_N).norm() / expected_N.norm())
-    return math.isfinite(error) and error <= TOLERANCE, f"relative error {error:.1e}"
-
-
-def _measure(device: str) -> tuple[bool, str]:
+def _measure(device: str) -> Outcome:
     began_s, num_bytes = device_time_s(), free_bytes(device)
     return num_bytes > 0 and device_time_s() >= began_s, f"{num_bytes / 2**30:.1f} GiB free"
 

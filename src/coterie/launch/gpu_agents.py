@@ -1,0 +1,68 @@
+"""Joins a run with one agent for each of this machine's GPUs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
+from coterie.machine.devices import gpu_environment
+from coterie.machine.parent_process import die_with_parent
+from coterie.transport.connection.locator import addresses_environment
+from coterie.transport.control.admission import MAX_NAME_LENGTH
+from coterie.transport.control.keys import JoinKey
+
+JOIN_COMMAND = (sys.executable, "-P", "-m", "coterie.cli", "join")
+
+
+def agent_names(name: str, num_gpus: int) -> list[str]:
+    """Name the agents. The first keeps the machine's name, to which `backup_on` may refer.
+
+    >>> agent_names("box", 3)
+    ['box', 'box-gpu1', 'box-gpu2']
+    """
+    suffixes = (f"-gpu{number}" for number in range(1, num_gpus))
+    return [name, *(name[: MAX_NAME_LENGTH - len(suffix)] + suffix for suffix in suffixes)]
+
+
+def join_with_gpus(
+    arguments: Sequence[str], key: Path | JoinKey, name: str, gpus: Sequence[str]
+) -> int:
+    """Run `coterie join` for each GPU until all have ended, and return the first failure's code."""
+    environment = {**os.environ, **addresses_environment()}
+    if isinstance(key, Path):
+        arguments = [*arguments, f"--key={key}"]
+    else:
+        environment[RELAUNCH_KEY_VARIABLE] = key.text()
+    agents = [
+        _start([*arguments, f"--name={each}"], environment | gpu_environment([gpu]))
+        for each, gpu in zip(agent_names(name, len(gpus)), gpus, strict=True)
+    ]
+
+    def stop(number: int, frame: object) -> None:
+        for agent in agents:
+            agent.terminate()
+
+    # A terminal sends Ctrl-C to the agents too, and SIGTERM lets each one leave in order.
+    earlier = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        codes = [agent.wait() for agent in agents]
+    finally:
+        for number, handler in earlier.items():
+            signal.signal(number, handler)
+    return next((code if code > 0 else 128 - code for code in codes if code), 0)
+
+
+def _start(arguments: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    follow_parent = partial(die_with_parent, os.getpid(), signal.SIGTERM)
+    return subprocess.Popen(
+        [*JOIN_COMMAND, *arguments],
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        preexec_fn=follow_parent if sys.platform == "linux" else None,
+    )

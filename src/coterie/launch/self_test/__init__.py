@@ -1,0 +1,1 @@
+"""`coterie doctor --self-test`, which checks this machine's accelerator against its CPU."""
