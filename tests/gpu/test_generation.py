@@ -57,7 +57,6 @@ def test_decoding_32_sequences_costs_no_more_than_in_transformers(gpu, options):
     engine.step()
     with gpu.count() as counts:
         assert len(engine.step()) == 32
-    print("COUNTS", counts, plain[1] - plain[0])
     assert counts.launches <= plain[1] - plain[0]
     assert counts.to_host_bytes <= 10_000
     assert counts.waits == 1, counts.places

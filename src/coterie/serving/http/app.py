@@ -62,6 +62,9 @@ from coterie.serving.rows import Outputs
 _LOGGER = logging.getLogger("coterie.serving")
 
 RUNS_ALONE = "Each request to %s runs alone, because %s."
+DEVICE_FAILED = (
+    "The GPU has failed, so the model needs a new process. Try again when /readyz returns 200."
+)
 POOLED_SHARES = (
     "Requests for only sentence_embedding do share batches. To serve only that output, "
     "which is faster, pass --use pooling=true."
@@ -87,7 +90,8 @@ class ServingApp:
         self.limits, self.access = limits or Limits(), access or Access()
         self.figures = ServingFigures()
         self.is_ready = True
-        self.is_hung = False
+        self.is_hung = False  # also if the GPU has failed, since only a restart fixes either
+        self._has_device_failed = False
         # Called when `is_hung` changes.
         self.on_hang: Callable[[bool], object] = lambda is_hung: None
         self._obstacle = ""  # the last reported reason against sharing batches
@@ -152,6 +156,8 @@ class ServingApp:
                 f"{path} does not support {scope['method']}. Use {allowed}.",
                 [(b"allow", allowed.encode())],
             )
+        if self._has_device_failed and scope["method"] == "POST":
+            raise _as_refusal(Unavailable(DEVICE_FAILED))
         if EMIT in scope:
             return await cast("Callable[..., Awaitable[Response]]", handler)(
                 headers, receive, scope[EMIT]
@@ -163,8 +169,18 @@ class ServingApp:
         return Batcher(self.figures, self.limits.max_batch, self.limits.max_wait_s, self._set_hung)
 
     def _set_hung(self, is_hung: bool) -> None:
-        self.is_hung = is_hung
-        self.on_hang(is_hung)
+        self.is_hung = is_hung or self._has_device_failed
+        self.on_hang(self.is_hung)
+
+    async def _refusal_for(self, error: Exception) -> Refusal:
+        """Return the HTTP error for an exception, and check whether the GPU has survived it."""
+        refusal = _as_refusal(error)
+        may_be_device = refusal.status == 500 and not self._has_device_failed
+        if may_be_device and await _has_lost_its_gpu(self.model):
+            _LOGGER.error("The GPU has failed, so the health checks fail until a restart.")
+            self._has_device_failed = True
+            self._set_hung(True)
+        return refusal
 
     async def _predict(self, model: Any, inputs: Arrays) -> Outputs:
         """Return the model's outputs, and convert any failure to a `Refusal`."""
@@ -178,7 +194,7 @@ class ServingApp:
             self._batcher.drop_abandoned()
             raise
         except Exception as error:
-            raise _as_refusal(error) from error
+            raise await self._refusal_for(error) from error
 
     async def _client_api(
         self,
@@ -194,7 +210,7 @@ class ServingApp:
         try:
             response = await api.respond(path, body, emit, headers.get(PROGRESS))
         except Exception as error:
-            raise _as_refusal(error) from error
+            raise await self._refusal_for(error) from error
         finally:
             self._bodies.release(body)
         self.figures.add_response(time.perf_counter() - start_s)
@@ -301,6 +317,16 @@ def _as_refusal(error: Exception) -> Refusal:
             return Refusal(400, str(error))
     _LOGGER.error("The model failed.", exc_info=error)
     return Refusal(500, f"The model failed: {quoted(error)}")
+
+
+async def _has_lost_its_gpu(model: ServedModel) -> bool:
+    if (module := getattr(model, "module", None)) is None:
+        return False
+    from coterie.machine.device_failure import has_device_failed  # A front server has no torch.
+    from coterie.machine.torch_modules import device_of
+
+    device = device_of(module)
+    return device.type != "cpu" and await asyncio.to_thread(has_device_failed, device)
 
 
 def _model_for(plan: InferPlan, model: ServedModel) -> ServedModel:

@@ -32,6 +32,12 @@ def render_metrics(figures: ServingFigures, model: ServedModel) -> tuple[bytes, 
     )
 
 
+def only_model_metrics(page: bytes) -> bytes:
+    """Return the end of a page from `render_metrics`, which only the model's process knows."""
+    _, first, rest = page.partition(b"# HELP coterie_batches")
+    return first + rest
+
+
 def render_page(collect: Callable[[], Iterable[Metric]]) -> tuple[bytes, bytes]:
     """Return a page with the given metrics and those of this process, and its content type."""
     registry = CollectorRegistry()

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from coterie.data.arrays import DATATYPES, OutputKind, TensorSpec
 from coterie.errors import JobError
+from coterie.machine.device_failure import checking_ids
 from coterie.machine.torch_modules import device_of
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.preprocessing import Preprocessing
@@ -78,8 +79,13 @@ class TorchModel:
 
 def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:
     """Call a module on its device. A mapping is passed as keyword arguments."""
-    if device.type != "cpu":
-        data = to_device(data, device)
+    if device.type == "cpu":
+        return _call(module, data)
+    with checking_ids(module, device):
+        return _call(module, to_device(data, device))
+
+
+def _call(module: nn.Module, data: Any) -> Any:
     return module(**data) if isinstance(data, Mapping) else module(data)
 
 
