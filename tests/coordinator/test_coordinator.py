@@ -508,6 +508,20 @@ def test_members_report_digests_at_intervals(harness):
     assert 5 <= len(asked) <= 12
 
 
+def test_slow_digests_are_requested_less_often(harness):
+    h = harness(until={"epochs": 1e4})
+    send, slow = h.send, {"digest": 1, "digest_s": 0.1}
+
+    def send_slowly(name, message):
+        is_slow = name == "a" and isinstance(message, messages.RoundReport)
+        send(name, message.model_copy(update=slow) if is_slow else message)
+
+    h.send = send_slowly
+    h.run_until_training()
+    h.run_until(lambda: h.now_s > 25.0)
+    assert 2 <= sum(m.digest for m in h.messages_of(messages.Block, to="a")) <= 3
+
+
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)"])
 def test_gpus_and_processors_that_step_alike_round_differently(harness, strategy):
     h = harness(until={"epochs": 1e4}, strategy=strategy)

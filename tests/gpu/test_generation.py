@@ -136,7 +136,8 @@ def test_a_constrained_response_is_the_same_alone_together_and_after_a_replay(gp
 
 
 @pytest.mark.parametrize("kind", ["llama", pytest.param("gemma2", marks=LONG)])
-def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, kind):
+def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, monkeypatch, kind):
+    monkeypatch.setenv("COTERIE_PRECISION", "float32")
     root = adapters.save_all(tmp_path, kind)
     folders = [str(root / name) for name in adapters.NAMES]
     requests = [
@@ -155,6 +156,20 @@ def test_each_adapter_responds_as_on_the_cpu(gpu, tmp_path, kind):
         responses.append(run_together(engine, requests))
     for found, expected in zip(*responses, strict=True):
         adapters.check_same(found, expected)
+
+
+@pytest.mark.parametrize(("major", "dtype"), [(8, torch.bfloat16), (7, torch.float16)])
+def test_adapters_share_passes_in_16_bits(gpu, tmp_path, major, dtype):
+    gpu.configure(major=major)
+    root = adapters.save_all(tmp_path)
+    engine = adapters.together(root).engine
+    assert (engine.module.dtype, engine.shares_passes) == (dtype, True)
+    requests = [Request((3, 4, 5), GREEDY, 3, logprobs=0, adapter=name) for name in adapters.NAMES]
+    with gpu.count() as counts:
+        together = run_together(engine, requests)
+    assert set(counts.attention) == {"fused"}
+    alone = [run_together(engine, [each])[0][0].logprob for each in requests]
+    assert [outputs[0].logprob for outputs in together] == pytest.approx(alone, abs=0.05)
 
 
 @pytest.mark.parametrize(

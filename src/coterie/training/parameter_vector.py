@@ -194,7 +194,8 @@ class ParameterVector:
         """Return the gradients as one vector on the parameters' device."""
         gradient_N = torch.empty(self.layout.size, dtype=self.dtype, device=self.device)
         which = range(len(self.parameters))
-        missing = self.copy_gradients([*self.layout.views(gradient_N).values()], which)
+        parts = gradient_N.split_with_sizes(self._sizes)
+        missing = self.copy_gradients([*map(Tensor.view, parts, self.layout.shapes)], which)
         self.mark_missing(gradient_N, which, missing)
         return gradient_N
 
@@ -383,10 +384,11 @@ class TrainedParameters:
         return sum(len(group["params"]) for group in self._optimizer.param_groups)
 
 
-def mark_missing(gradient_N: Tensor, layout: Layout, names: Iterable[str]) -> None:
+def mark_missing(gradient_N: Tensor, layout: Layout, names: Collection[str]) -> None:
     """Mark these parameters of a combined gradient as having no gradient."""
-    spans = dict(layout.slices())
-    _mark_starts(gradient_N, [spans[name] for name in names])
+    if names:
+        spans = dict(layout.slices())
+        _mark_starts(gradient_N, [spans[name] for name in names])
 
 
 def clear_marks(gradient_N: Tensor, layout: Layout) -> None:

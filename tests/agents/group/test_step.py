@@ -59,6 +59,15 @@ def test_gradients_of_any_kind_are_summed(gradient, total):
     assert ParameterVector([("w", parameter)]).gradient_sum() == total
 
 
+def test_a_first_value_that_float16_rounds_to_zero_does_not_hide_a_gradient(env: Any) -> None:
+    group = env.pair()
+    for worker in group.workers.values():
+        worker.learner.model.bias.register_hook(lambda _: torch.tensor([-1e-9, 1.0]))
+    before = group.vectors()[0]
+    group.send(env.block(1, 1, 8, strategy="chain(Fp16(), Reduce())"))
+    assert group.vectors()[0][-1] < before[-1]
+
+
 MEAN, STRATEGIES = "chain(Reduce())", ["chain(Reduce())", "chain(Every(1), Reduce(), Outer(1.0))"]
 
 
