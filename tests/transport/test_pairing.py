@@ -1,12 +1,15 @@
 """Codes and pairings, through a real port on loopback and without discovery."""
 
+import json
+import os
 import queue
 import socket
+import ssl
 import string
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 from typer.testing import CliRunner
@@ -32,10 +35,12 @@ from coterie.transport.pairing.exchange import (
     Refused,
     Request,
     Session,
+    request_grant,
 )
 from coterie.transport.pairing.inviter import Inviter
 from coterie.transport.pairing.redeem import redeem
 from coterie.transport.pairing.store import PairingStore
+from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 from coterie.transport.pairing.words import WORDS
 
 REQUEST = Request(machine=Identity(name="laptop"))
@@ -134,6 +139,8 @@ def test_new_codes_do_not_allow_more_attempts(start_run):
     for _ in range(MAX_FAILURES):
         run.now_s += LIFETIME_S
         assert run.outcome(wrong(code := run.code)) == "wrong"
+        while "failed attempt" not in run.told.get(timeout=60):
+            continue
     assert (run.outcome(code), run.code) == ("locked", None)
 
 
@@ -153,7 +160,7 @@ def test_attempts_count_from_their_start_even_if_they_are_abandoned(start_run):
 def test_other_traffic_uses_no_attempt(start_run):
     run = start_run()
     for data in [b"", b"GET /", PAIRING_SIGNATURE, PAIRING_SIGNATURE + b"\0\2[]"] * MAX_FAILURES:
-        with run.connect() as connection:
+        with run.connect() as connection, suppress(OSError):  # The run may reset the connection.
             connection.sendall(data)
             connection.shutdown(socket.SHUT_WR)
             assert connection.recv(1) == b""
@@ -174,9 +181,10 @@ def test_a_key_from_a_run_without_the_password_is_not_accepted():
         with listener.accept()[0] as connection:
             session = Session(connection, is_run=True)
             session.send(Challenge(element=session.start("7-maple-tiger")))
-            session.finish(session.receive(Opening).element)
-            session.receive_encrypted(Request)
-            session.send_encrypted(Grant(key=new_key().text()))
+            keys = session.finish(session.receive(Opening).element)
+            with suppress(OSError), closing(session):
+                session.secure(keys)
+                session.send(Grant(key=new_key().text()))
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=respond, daemon=True).start()
@@ -195,7 +203,7 @@ def test_a_run_that_does_not_invite_says_so():
 def test_each_guest_key_is_sent_once_and_guests_cannot_stay(start_run):
     keys = {name: new_key() for name in ("ann", "bob", "eve")}
     run = start_run(key=None, guest_keys=dict(keys))
-    assert run.outcome(run.code, REQUEST.model_copy(update={"stays": True})) == "guests"
+    assert run.outcome(run.code, REQUEST.model_copy(update={"certificate": "00"})) == "guests"
     assert run.outcome(run.code) == keys["ann"].text()
     for_bob = run.code
     run.inviter.skip_guest("bob")
@@ -217,12 +225,14 @@ def test_pairing_again_replaces_the_permissions_and_secrets_stay_private(start_r
     for arguments in (["--accept-code"], ["--threads=1"]):
         join_code.pair(str(run.code), run.endpoint, "laptop", False, arguments)
     (owner,), (agent,) = PairingStore().pairings(), run.store.pairings()
-    assert (owner.secret, owner.arguments) == (agent.secret, ["--threads=1"])
+    assert (owner.id, owner.arguments) == (agent.id, ["--threads=1"])
+    assert owner.keys.peer_certificate == agent.keys.own.certificate
+    assert owner.keys.own.secret not in agent.model_dump_json()
     assert {p.stat().st_mode & 0o777 for p in tmp_path.rglob("*") if p.is_file()} == {0o600}
     for options in ([], ["--json"], ["--revoke", owner.id]):
         output = CliRunner().invoke(app, ["pairings", *options]).output
         assert owner.id in output
-        assert owner.secret not in output
+        assert owner.keys.own.secret not in output
     assert PairingStore().pairings() == []
 
 
@@ -244,8 +254,80 @@ def test_a_staying_machine_joins_only_its_owner_and_backs_off(start_run, monkeyp
     later, stranger = start_run(), start_run("stranger")
     expected = [later.inviter.key.text(), later.endpoint, "--key=-", "--threads=1"]
     assert agent_output(later) == expected
-    stranger.store.add(run.store.pairings()[0].model_copy(update={"secret": "00"}))
+    stranger.store.add(
+        run.store.pairings()[0].model_copy(
+            update={"keys": PinnedKeys.derive(bytes(32), is_run=True)}
+        )
+    )
     assert agent_output(stranger) == []
     assert agent_output(start_run(key=None, guest_keys={"ann": new_key()})) == []
     run.store.revoke("laptop")
     assert agent_output(start_run()) == []
+
+
+def store_as_0_8(store, role, name, **fields):
+    pairing = {"id": "0a0b", "secret": "ab" * 32, "peer": {"name": name, "machine_id": "cd" * 32}}
+    store.folder.mkdir(parents=True, exist_ok=True)
+    path = store.folder / f"{role}-{name}-{'cd' * 16}.pairing"
+    path.write_text(json.dumps({**pairing, "role": role, **fields}))
+    return path
+
+
+@pytest.mark.parametrize("has_memory_files", [True, False])
+def test_pairings_of_0_8_become_pinned_keys(start_run, monkeypatch, has_memory_files):
+    if not has_memory_files:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    run, store = start_run(), PairingStore()
+    paths = [
+        store_as_0_8(run.store, "agent", "laptop"),
+        store_as_0_8(store, "owner", "desk", endpoint="desk:7391", arguments=["--accept-code"]),
+    ]
+    for _ in range(2):
+        (owner,) = store.pairings()
+        grant = request_grant(run.endpoint, (owner.id, owner.keys), REQUEST)
+        assert (grant.key, owner.arguments) == (run.inviter.key.text(), ["--accept-code"])
+    assert not any("ab" * 32 in path.read_text() for path in paths)
+    store.add(owner.model_copy(update={"arguments": []}))
+    assert [each.arguments for each in store.pairings()] == [[]]
+
+
+def test_the_runs_certificate_alone_admits_nobody(start_run):
+    run = start_run()
+    join_code.pair(str(run.code), run.endpoint, "laptop", False, [])
+    (owner,) = PairingStore().pairings()
+    other = PinnedKeys(own=OwnKey.make(False), peer_certificate=owner.keys.peer_certificate)
+    with pytest.raises(Refused):
+        request_grant(run.endpoint, (owner.id, other), REQUEST)
+    with closing(Session(run.connect(), is_run=False)) as session:
+        session.send(Opening(pairing_id=owner.id))
+        session.receive(Challenge)
+        session.secure(owner.keys)
+        assert isinstance(session._connection, ssl.SSLSocket)
+        assert session._connection.version() == "TLSv1.3"
+
+
+def test_a_pairing_follows_the_key_of_a_machine_and_not_its_name(start_run, monkeypatch):
+    run = start_run()
+    for key_id, name in [("01", "pi"), ("02", "pi"), ("01", "renamed")]:  # with one home folder
+        monkeypatch.setattr("coterie.transport.pairing.store.machine_id", lambda k=key_id: k)
+        join_code.pair(str(run.code), run.endpoint, name, False, [])
+    peers = {each.peer.key_id: each.peer.name for each in run.store.pairings()}
+    assert (peers, len(run.store.pairings())) == ({"01": "renamed", "02": "pi"}, 2)
+
+
+def test_another_version_uses_no_attempt_and_is_reported(start_run):
+    run = start_run()
+    with closing(Session(run.connect(), is_run=False)) as session:
+        session._write(Opening(number=run.code.number).model_dump_json().encode())
+        assert session.receive(Challenge).refusal == "version"
+    assert "another version" in run.told.get(timeout=60)
+    assert run.told.empty()
+
+
+def test_a_staying_machine_leaves_a_run_that_was_replaced(start_run):
+    run, store = start_run(), PairingStore()
+    join_code.pair(str(run.code), run.endpoint, "laptop", False, [])
+    (owner,), machine = store.pairings(), stay.StayingMachine(store, REQUEST, len)
+    run_id = request_grant(run.endpoint, (owner.id, owner.keys), REQUEST).run_id
+    endpoints = (run.endpoint, start_run("stranger").endpoint, start_run().endpoint)
+    assert [machine._is_replaced(owner, at, run_id) for at in endpoints] == [False, False, True]

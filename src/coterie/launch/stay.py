@@ -10,11 +10,12 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 
 from coterie.transport.pairing.discovery import Browser
-from coterie.transport.pairing.exchange import Grant, Opening, Refused, Request, request_grant
+from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
 from coterie.transport.pairing.store import PairingStore, StoredPairing
 
 POLL_S = 2.0
 BROWSE_S = 30.0  # A new browser also uses the interfaces that have come up in the meantime.
+CHECK_S = 30.0  # between two checks whether a new run has replaced the agent's
 MIN_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 LEAVE_TIMEOUT_S = 60.0
 # With -P, files in the working folder cannot shadow installed modules.
@@ -66,14 +67,16 @@ class StayingMachine:
 
     def _request_grant(self, owner: StoredPairing, endpoint: str) -> Grant | None:
         try:
-            return request_grant(endpoint, Opening(pairing_id=owner.id), owner.secret, self.request)
+            return request_grant(endpoint, (owner.id, owner.keys), self.request)
         except Refused as refusal:
-            is_rejected = refusal.reason in ("unknown", "wrong")
+            is_rejected = refusal.reason in ("unknown", "wrong", "version")
             if is_rejected and (owner.id, endpoint) not in self._reported:
                 self._reported.add((owner.id, endpoint))
                 self.tell(
-                    f"The run at {endpoint} does not belong to {owner.peer.name}, or the pairing "
-                    "has been revoked there."
+                    str(refusal)
+                    if refusal.reason == "version"
+                    else f"The run at {endpoint} does not belong to {owner.peer.name}, or the "
+                    "pairing has been revoked there."
                 )
             return None
 
@@ -81,7 +84,7 @@ class StayingMachine:
         self.tell(f"Joining the run of {owner.peer.name} at {endpoint}.")
         began_s = self.clock()
         try:
-            exit_code = self._run_agent(owner, endpoint, grant.key)
+            exit_code = self._run_agent(owner, endpoint, grant)
             problem = f"The agent has ended with exit code {exit_code}." if exit_code else ""
         except OSError as error:
             problem = f"Cannot start an agent in {owner.folder}: {error.strerror}."
@@ -95,20 +98,36 @@ class StayingMachine:
         else:
             self.tell("Waiting for the next run.")
 
-    def _run_agent(self, owner: StoredPairing, endpoint: str, key: str) -> int:
-        """Run an agent until it ends, or until its pairing is revoked or changed."""
+    def _run_agent(self, owner: StoredPairing, endpoint: str, grant: Grant) -> int:
+        """Run an agent until it ends, its pairing changes, or another run replaces its run."""
         command = [*JOIN_COMMAND, endpoint, "--key=-", *owner.arguments]
         agent = subprocess.Popen(command, cwd=owner.folder, stdin=subprocess.PIPE, text=True)
         try:
             assert agent.stdin is not None
             with suppress(OSError), agent.stdin:  # Other users could read a command line.
-                print(key, file=agent.stdin)
+                print(grant.key, file=agent.stdin)
+            check_s = self.clock() + CHECK_S
             while agent.poll() is None and self.store.find("owner", owner.id) == owner:
                 with suppress(subprocess.TimeoutExpired):
                     agent.wait(POLL_S)
+                if self.clock() >= check_s and agent.poll() is None:
+                    if self._is_replaced(owner, endpoint, grant.run_id):
+                        self.tell(f"{owner.peer.name} has started another run instead of this one.")
+                        break
+                    check_s = self.clock() + CHECK_S
         finally:
             _stop(agent)
         return agent.returncode
+
+    def _is_replaced(self, owner: StoredPairing, endpoint: str, run_id: str) -> bool:
+        """Check whether only other runs of the owner respond. An agent would wait for its own."""
+        grants = [self._request_grant(owner, endpoint)]
+        if not (owner.endpoint or (grants[0] and grants[0].run_id == run_id)):
+            with closing(Browser()) as browser:
+                time.sleep(POLL_S)
+                grants += [self._request_grant(owner, each) for each in browser.endpoints()]
+        run_ids = {grant.run_id for grant in grants if grant}
+        return bool(run_ids) and run_id not in run_ids
 
 
 def _stop(agent: subprocess.Popen[str]) -> None:

@@ -11,18 +11,22 @@ from coterie.cli.deployment.containers import is_listening, wait_until
 from coterie.cli.machines.pairings import describe_pairing
 from coterie.errors import JoinError
 from coterie.launch.stay import StayingMachine
+from coterie.machine.identity import machine_id
 from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.transport.connection.multicast import find_run
+from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing.codes import Code
 from coterie.transport.pairing.exchange import Grant, Identity, Request
 from coterie.transport.pairing.redeem import SEARCH_S, discover_and_redeem, redeem
 from coterie.transport.pairing.store import PairingStore, RedeemedCode, StoredPairing
+from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
 
 def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
     """Redeem a code, or return what this machine has already received for it."""
     code, store = Code.parse(text), PairingStore()
     if known := store.redeemed(code):
-        endpoint = at or known.endpoint
+        endpoint = at or _find_again(known)
         # A guest reports an unreachable federation itself, and an edge guest works without it.
         if not (known.is_guest or waits or is_listening(endpoint)):
             raise JoinError(
@@ -41,6 +45,14 @@ def obtain_key(text: str, at: str, name: str, waits: bool) -> RedeemedCode:
     return redeemed
 
 
+def _find_again(known: RedeemedCode) -> str:
+    """Return the endpoint of a run that may have moved since its code was used."""
+    if is_listening(known.endpoint):
+        return known.endpoint
+    found = find_run(JoinKey.parse(known.key).server_public)
+    return next(filter(is_listening, found), known.endpoint)
+
+
 def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> None:
     """Pair this machine with a run's owner. Repeating the code replaces the stored options."""
     code, store = Code.parse(text), PairingStore()
@@ -49,10 +61,15 @@ def pair(text: str, at: str, name: str, waits: bool, arguments: list[str]) -> No
     if known and (stored := store.find("owner", known.pairing_id)):
         store.add(stored.model_copy(update=settings))
         return
-    endpoint, grant = _redeem(code, at, Request(machine=store.identity(name), stays=True), waits)
+    own = OwnKey.make(is_run=False)
+    request = Request(machine=store.identity(name), certificate=own.certificate)
+    endpoint, grant = _redeem(code, at, request, waits)
     if grant.pairing is None:
         raise JoinError("The run has not paired with this machine. Remove --stay.")
-    store.add(StoredPairing.model_validate(grant.pairing.model_dump() | settings))
+    keys = PinnedKeys(own=own, peer_certificate=grant.pairing.certificate)
+    store.add(
+        StoredPairing.model_validate({**grant.pairing.model_dump(), **settings, "keys": keys})
+    )
     store.remember(
         code, RedeemedCode(endpoint=endpoint, key=grant.key, pairing_id=grant.pairing.id)
     )
@@ -80,7 +97,7 @@ def stay(name: str) -> None:
     print(*map(describe_pairing, owners), sep="\n")
     machine = StayingMachine(store, Request(machine=store.identity(name)), print)
     try:
-        with FileLock(store.folder / "stay.lock", timeout=0, mode=0o600):
+        with FileLock(store.folder / f"stay-{machine_id()}.lock", timeout=0, mode=0o600):
             signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(0))
             print("Waiting for runs that are started with --invite. Press Ctrl-C to stop.")
             machine.run()

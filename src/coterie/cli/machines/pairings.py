@@ -41,8 +41,7 @@ def pairings(
         else:
             raise JobError(f"There is no pairing with {revoke}. List them with `coterie pairings`.")
         rows = [
-            {"name": each.peer.name, **each.model_dump(exclude={"secret", "peer"})}
-            for each in found
+            {"name": each.peer.name, **each.model_dump(exclude={"keys", "peer"})} for each in found
         ]
         key = "pairings" if revoke is None else "revoked"
         write_output({key: rows}, lines or ["This machine has no pairings."])

@@ -1,15 +1,16 @@
 """The exchange in which a machine obtains a run's join key with a code or a stored pairing.
 
-Both sides derive a session key from the password with SPAKE2. An eavesdropper learns nothing about
-the password, and an impostor on either side can test one guess per connection. The machine confirms
-the session key with an encrypted `Request`. Only then does the run send its encrypted `Grant`,
-which also proves that the run knows the password.
+The request and the key travel in TLS 1.3, and each side accepts only one certificate. A pairing
+stores these certificates. With a code, both sides derive them from the result of SPAKE2, so an
+eavesdropper learns nothing about the code, and an impostor can test one guess per connection.
 """
 
 from __future__ import annotations
 
 import socket
+import ssl
 import time
+from contextlib import closing
 from typing import Annotated, TypeVar
 
 from pydantic import BaseModel, Field
@@ -17,7 +18,12 @@ from pydantic import BaseModel, Field
 from coterie.errors import JoinError
 from coterie.machine.addresses import doctor_advice, split_host_port
 from coterie.transport.control.port_forwarder import PAIRING_SIGNATURE
+from coterie.transport.pairing.codes import Code
+from coterie.transport.pairing.tls import Certificate, PinnedKeys
 
+PROTOCOL = 2
+# Releases before 0.9 respond to a pairing only if it comes with some valid element of SPAKE2.
+_ANY_ELEMENT = "4158" + "66" * 31
 CONNECT_TIMEOUT_S = 4.0
 MESSAGE_TIMEOUT_S = 20.0
 REFUSALS = {
@@ -34,6 +40,8 @@ REFUSALS = {
     "guests": "This code invites a guest of a federation, who has to agree to each run. Replace "
     "--stay with --data FILE.",
     "storage": "The run's machine cannot store the pairing. See its screen, or remove --stay.",
+    "version": "The run at {endpoint} has another version of Coterie. Install the same version on "
+    "both machines.",
     "unreachable": "Cannot connect to {endpoint}. {advice}",
     "closed": "The program at {endpoint} does not accept codes. Check the address, and start the "
     "run with --invite.",
@@ -55,6 +63,7 @@ class Refused(JoinError):
 class Opening(BaseModel):
     """The machine's first message, which is public. It names a code's number or a pairing."""
 
+    protocol: int = 1
     number: int = 0
     pairing_id: Hex = ""
     element: Hex = ""
@@ -63,6 +72,7 @@ class Opening(BaseModel):
 class Challenge(BaseModel):
     """The run's first message, which is public."""
 
+    protocol: int = 1
     refusal: str = ""
     element: Hex = ""
 
@@ -71,19 +81,25 @@ class Identity(BaseModel):
     """Identifies one side of a pairing, so that pairing again replaces the older pairing."""
 
     name: Name
-    machine_id: Hex = ""
+    machine_id: Hex = ""  # of the folder with the pairings, which machines may share
+    key_id: Hex = ""  # of the machine's own key; empty in pairings of releases before 0.9
+
+    def replaces(self, earlier: Identity) -> bool:
+        """Check whether this is the same user on the same machine, whatever its name is now."""
+        is_same = self.key_id == earlier.key_id if earlier.key_id else self.name == earlier.name
+        return is_same and self.machine_id == earlier.machine_id
 
 
 class Request(BaseModel):
     machine: Identity
-    stays: bool = False
+    certificate: Certificate | None = None  # of a machine that wants to stay
 
 
 class Pairing(BaseModel):
-    """The password that two machines share for later runs."""
+    """The run's response to a machine that wants to stay."""
 
     id: Hex
-    secret: Hex = Field(repr=False)
+    certificate: Certificate
     peer: Identity
 
 
@@ -109,39 +125,31 @@ class Session:
         self._spake = side(password.encode(), idA=b"coterie-machine", idB=b"coterie-run")
         return str(self._spake.start().hex())
 
-    def finish(self, element: str) -> None:
-        """Derive the encryption key from the peer's public SPAKE2 message."""
-        from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
-
+    def finish(self, element: str) -> PinnedKeys:
+        """Derive the keys of this connection from the peer's public SPAKE2 message."""
         try:
-            self._cipher = ChaCha20Poly1305(self._spake.finish(bytes.fromhex(element)))
+            shared_secret = self._spake.finish(bytes.fromhex(element))
         except Exception as error:  # The errors of spake2 have no common base class.
             raise ValueError("The SPAKE2 element is invalid.") from error
+        return PinnedKeys.derive(shared_secret, self._is_run)
 
-    def send(self, message: Opening | Challenge) -> None:
+    def secure(self, keys: PinnedKeys) -> None:
+        """Encrypt all further messages. Raise `ssl.SSLError` if the other side has other keys."""
+        self._connection.settimeout(MESSAGE_TIMEOUT_S)
+        self._connection = keys.secure(self._connection, self._is_run)
+
+    def send(self, message: Opening | Challenge | Request | Grant) -> None:
+        if isinstance(message, Opening | Challenge):
+            message = message.model_copy(update={"protocol": PROTOCOL})
+        elif not isinstance(self._connection, ssl.SSLSocket):
+            raise ValueError("The connection is not secured.")
         self._write(message.model_dump_json().encode())
 
     def receive(self, kind: type[Message]) -> Message:
         return kind.model_validate_json(self._read())
 
-    def send_encrypted(self, message: Request | Grant) -> None:
-        """Send this side's only encrypted message. A second one would repeat the nonce."""
-        data = message.model_dump_json().encode()
-        self._write(self._cipher.encrypt(self._is_run.to_bytes(12), data, None))
-
-    def receive_encrypted(self, kind: type[Message]) -> Message | None:
-        """Return the other side's message, or None if that side has another password."""
-        from cryptography.exceptions import InvalidTag
-
-        try:
-            data = self._cipher.decrypt((not self._is_run).to_bytes(12), self._read(), None)
-        except InvalidTag:
-            return None
-        return kind.model_validate_json(data)
-
-    def reject_password(self) -> None:
-        """Respond without using the session key, against which a guess could be tested."""
-        self._write(b"")
+    def close(self) -> None:
+        self._connection.close()
 
     def _write(self, data: bytes) -> None:
         self._connection.sendall(PAIRING_SIGNATURE + len(data).to_bytes(2) + data)
@@ -162,26 +170,32 @@ class Session:
         return data
 
 
-def request_grant(endpoint: str, opening: Opening, password: str, request: Request) -> Grant:
-    """Obtain the join key from the run at an endpoint, or raise `Refused`."""
+def request_grant(endpoint: str, proof: Code | tuple[str, PinnedKeys], request: Request) -> Grant:
+    """Obtain the join key with a code, or with a pairing's ID and keys. Raise `Refused`."""
     try:
         connection = socket.create_connection(split_host_port(endpoint), CONNECT_TIMEOUT_S)
     except (OSError, UnicodeError):
         raise Refused("unreachable", endpoint) from None
-    try:
-        session = Session(connection, is_run=False)
-        session.send(opening.model_copy(update={"element": session.start(password)}))
-        challenge = session.receive(Challenge)
-        if challenge.refusal:
-            grant = Grant(refusal=challenge.refusal)
-        else:
-            session.finish(challenge.element)
-            session.send_encrypted(request)
-            grant = session.receive_encrypted(Grant) or Grant(refusal="wrong")
-    except (OSError, ValueError):
-        raise Refused("closed", endpoint) from None
-    finally:
-        connection.close()
+    with closing(Session(connection, is_run=False)) as session:
+        try:
+            grant = _exchange(session, proof, request)
+        except ssl.SSLCertVerificationError:
+            raise Refused("wrong", endpoint) from None
+        except (OSError, ValueError):
+            raise Refused("closed", endpoint) from None
     if grant.refusal:
         raise Refused(grant.refusal, endpoint)
     return grant
+
+
+def _exchange(session: Session, proof: Code | tuple[str, PinnedKeys], request: Request) -> Grant:
+    if isinstance(proof, Code):
+        session.send(Opening(number=proof.number, element=session.start(str(proof))))
+    else:
+        session.send(Opening(pairing_id=proof[0], element=_ANY_ELEMENT))
+    challenge = session.receive(Challenge)
+    if challenge.refusal or challenge.protocol != PROTOCOL:
+        return Grant(refusal=challenge.refusal or "version")
+    session.secure(session.finish(challenge.element) if isinstance(proof, Code) else proof[1])
+    session.send(request)
+    return session.receive(Grant)

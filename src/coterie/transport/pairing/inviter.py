@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 import secrets
 import socket
+import ssl
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 
 from coterie.errors import JoinError
@@ -15,8 +17,17 @@ from coterie.transport.control.admission import to_agent_name
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.pairing import codes
 from coterie.transport.pairing.codes import Code, CodeBook
-from coterie.transport.pairing.exchange import Challenge, Grant, Opening, Pairing, Request, Session
+from coterie.transport.pairing.exchange import (
+    PROTOCOL,
+    Challenge,
+    Grant,
+    Opening,
+    Pairing,
+    Request,
+    Session,
+)
 from coterie.transport.pairing.store import PairingStore, StoredPairing
+from coterie.transport.pairing.tls import OwnKey, PinnedKeys
 
 
 @dataclass(frozen=True)
@@ -47,6 +58,7 @@ class Inviter:
 
     def __post_init__(self) -> None:
         self._book, self._lock, self._run_id = CodeBook(), threading.RLock(), secrets.token_hex(8)
+        self._has_told_version = False
 
     def refresh(self) -> InvitationState:
         """Replace a code that has expired or was used, and return the state."""
@@ -72,12 +84,23 @@ class Inviter:
 
     def respond(self, connection: socket.socket) -> None:
         """Carry out one exchange. Raise OSError or ValueError if the other side breaks it off."""
-        session = Session(connection, is_run=True)
-        opening = session.receive(Opening)
-        if opening.pairing_id:
-            self._respond_to_pairing(session, opening)
-        else:
-            self._respond_to_code(session, opening)
+        with closing(Session(connection, is_run=True)) as session:
+            opening = session.receive(Opening)
+            if opening.protocol != PROTOCOL:
+                self._refuse_version(session)
+            elif opening.pairing_id:
+                self._respond_to_pairing(session, opening)
+            else:
+                self._respond_to_code(session, opening)
+
+    def _refuse_version(self, session: Session) -> None:
+        if not self._has_told_version:
+            self._has_told_version = True
+            self.tell(
+                "A machine with another version of Coterie has tried to join. Install this version "
+                "there."
+            )
+        session.send(Challenge(refusal="version"))
 
     @property
     def _guest(self) -> str:
@@ -87,10 +110,8 @@ class Inviter:
         pairing = self.store.find("agent", opening.pairing_id)
         if self.key is None or pairing is None:
             session.send(Challenge(refusal="unknown" if self.key else "guests"))
-        elif _confirmed_request(session, opening, pairing.secret):
-            session.send_encrypted(Grant(key=self.key.text(), run_id=self._run_id))
-        else:
-            session.reject_password()
+        elif _confirmed_request(session, Challenge(), pairing.keys):
+            session.send(Grant(key=self.key.text(), run_id=self._run_id))
 
     def _respond_to_code(self, session: Session, opening: Opening) -> None:
         with self._lock:
@@ -103,14 +124,13 @@ class Inviter:
             session.send(Challenge(refusal=refusal))
             return
         try:
-            request = _confirmed_request(session, opening, str(code))
+            challenge = Challenge(element=session.start(str(code)))
+            request = _confirmed_request(session, challenge, session.finish(opening.element))
         finally:
             if is_attempt:
                 self._end_attempt(is_correct=request is not None)
-        if request is None:
-            session.reject_password()
-        else:
-            session.send_encrypted(self._redeem(code, request))
+        if request is not None:
+            session.send(self._redeem(code, request))
 
     def _end_attempt(self, is_correct: bool) -> None:
         with self._lock:
@@ -123,10 +143,10 @@ class Inviter:
         with self._lock:
             if refusal := self._book.refusal(code, self.clock()):
                 return Grant(refusal=refusal)
-            if request.stays and self.key is None:
+            if request.certificate and self.key is None:
                 return Grant(refusal="guests")
             try:
-                pairing = self._pair(request) if request.stays else None
+                pairing = self._pair(request)
             except JoinError as error:
                 self.tell(str(error))
                 return Grant(refusal="storage")
@@ -141,18 +161,23 @@ class Inviter:
                 )
             return Grant(key=key.text(), is_guest=self.key is None, pairing=pairing)
 
-    def _pair(self, request: Request) -> Pairing:
-        own = self.store.identity(to_agent_name(socket.gethostname()))
-        pairing = Pairing(id=secrets.token_hex(6), secret=secrets.token_hex(32), peer=own)
-        self.store.add(
-            StoredPairing(id=pairing.id, secret=pairing.secret, peer=request.machine, role="agent")
+    def _pair(self, request: Request) -> Pairing | None:
+        if request.certificate is None:
+            return None
+        keys = PinnedKeys(own=OwnKey.make(is_run=True), peer_certificate=request.certificate)
+        stored = StoredPairing(
+            id=secrets.token_hex(6), keys=keys, peer=request.machine, role="agent"
         )
-        return pairing
+        own = self.store.identity(to_agent_name(socket.gethostname()))
+        self.store.add(stored)
+        return Pairing(id=stored.id, certificate=keys.own.certificate, peer=own)
 
 
-def _confirmed_request(session: Session, opening: Opening, password: str) -> Request | None:
-    """Return the machine's request, or None if the machine does not know the password."""
-    element = session.start(password)
-    session.finish(opening.element)
-    session.send(Challenge(element=element))
-    return session.receive_encrypted(Request)
+def _confirmed_request(session: Session, challenge: Challenge, keys: PinnedKeys) -> Request | None:
+    """Return the machine's request, or None if the machine has other keys."""
+    session.send(challenge)
+    try:
+        session.secure(keys)
+    except ssl.SSLError:
+        return None
+    return session.receive(Request)

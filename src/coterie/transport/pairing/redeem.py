@@ -8,16 +8,17 @@ from contextlib import closing
 from itertools import islice
 
 from coterie.errors import JoinError
+from coterie.transport.connection.multicast import DISCOVERY_VARIABLE
 from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.discovery import DISCOVERY_VARIABLE, Browser
-from coterie.transport.pairing.exchange import Grant, Opening, Refused, Request, request_grant
+from coterie.transport.pairing.discovery import Browser
+from coterie.transport.pairing.exchange import Grant, Refused, Request, request_grant
 
 SEARCH_S = 10.0
 FURTHER_SEARCH_S = 3.0  # after a refusal, for another run that has drawn the same number
 POLL_S = 0.05
 MAX_RUNS = 4  # Each of them could be an impostor who tests one guess.
 # A run that has not issued the code can also give these reasons. The most helpful ones come first.
-UNCERTAIN_REASONS = ("busy", "locked", "unreachable", "wrong", "unknown", "closed")
+UNCERTAIN_REASONS = ("version", "busy", "locked", "unreachable", "wrong", "unknown", "closed")
 
 
 def redeem(code: Code, endpoints: Iterable[str], request: Request) -> tuple[str, Grant]:
@@ -25,7 +26,7 @@ def redeem(code: Code, endpoints: Iterable[str], request: Request) -> tuple[str,
     refusals = []
     for at in islice(endpoints, MAX_RUNS):
         try:
-            return at, request_grant(at, Opening(number=code.number), str(code), request)
+            return at, request_grant(at, code, request)
         except Refused as refusal:
             if refusal.reason not in UNCERTAIN_REASONS:
                 raise

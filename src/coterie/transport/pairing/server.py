@@ -8,13 +8,17 @@ which may be in a child process, finds it through an environment variable.
 from __future__ import annotations
 
 import os
+import secrets
 import socket
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
 
+from coterie.machine.addresses import split_host_port
+from coterie.transport.connection.listen_addresses import ListenAddresses
+from coterie.transport.connection.multicast import Advertisement
 from coterie.transport.control.port_forwarder import LOOPBACK, PAIRING_PORT_VARIABLE
-from coterie.transport.pairing.discovery import Advertisement
+from coterie.transport.pairing.discovery import SERVICE
 from coterie.transport.pairing.inviter import InvitationState, Inviter
 
 POLL_S = 0.2
@@ -47,10 +51,13 @@ class PairingServer:
 
     def _serve(self, inviter: Inviter, endpoint: str, show: ShowState) -> None:
         shown: InvitationState | None = None
-        with closing(Advertisement(endpoint)) as advertisement:
+        host, port = split_host_port(endpoint)
+        addresses = ListenAddresses(host)
+        with closing(Advertisement(SERVICE, secrets.token_hex(8), port)) as advertisement:
             while not self._closing.is_set():
                 state = inviter.refresh()
-                advertisement.update(state.numbers)
+                numbers = ",".join(map(str, sorted(state.numbers)))
+                advertisement.update(addresses.current(), {"numbers": numbers})
                 if shown is None or state.code != shown.code:
                     show(shown := state, advertisement.is_active)
                 self._accept(inviter)

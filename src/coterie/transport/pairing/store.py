@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import secrets
 from collections.abc import Iterator
@@ -14,17 +15,23 @@ from typing import Literal
 from pydantic import BaseModel, Field
 
 from coterie.errors import JoinError
+from coterie.machine.identity import config_folder, machine_id
 from coterie.transport.control.keys import write_secret
 from coterie.transport.pairing.codes import Code
-from coterie.transport.pairing.exchange import Identity, Pairing
+from coterie.transport.pairing.exchange import Hex, Identity
+from coterie.transport.pairing.tls import PinnedKeys
 
 MAX_REDEEMED = 50
+MIN_SECRET_BYTES = 32
 Role = Literal["owner", "agent"]  # of the other machine
 
 
-class StoredPairing(Pairing):
+class StoredPairing(BaseModel):
     """A pairing. On a machine that stays, it includes how to join this owner's runs."""
 
+    id: Hex
+    peer: Identity
+    keys: PinnedKeys = Field(repr=False)
     role: Role
     endpoint: str = ""  # Without one, runs are discovered.
     folder: str = ""
@@ -40,15 +47,11 @@ class RedeemedCode(BaseModel):
     pairing_id: str = ""
 
 
-def _default_folder() -> Path:
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "coterie")
-
-
 @dataclass(frozen=True)
 class PairingStore:
     """Keeps one file per record, so that several processes need no lock."""
 
-    folder: Path = field(default_factory=_default_folder)
+    folder: Path = field(default_factory=config_folder)
 
     def identity(self, name: str) -> Identity:
         """Return this machine's identity, which is created on first use."""
@@ -56,7 +59,8 @@ class PairingStore:
         with self._changing():
             if not path.exists():
                 write_secret(path, secrets.token_hex(16))
-            return Identity(name=name, machine_id=hashlib.sha256(path.read_bytes()).hexdigest())
+            folder_id = hashlib.sha256(path.read_bytes()).hexdigest()
+        return Identity(name=name, machine_id=folder_id, key_id=machine_id())
 
     def pairings(self, role: Role | None = None) -> list[StoredPairing]:
         """Return the pairings. A damaged file counts as revoked."""
@@ -67,9 +71,13 @@ class PairingStore:
 
     def add(self, pairing: StoredPairing) -> None:
         """Store a pairing in place of any earlier one with the same machine."""
-        name = f"{pairing.role}-{pairing.peer.name}-{pairing.peer.machine_id[:32]}.pairing"
+        peer = pairing.peer
+        path = self.folder / f"{pairing.role}-{peer.machine_id[:32]}-{pairing.id}.pairing"
         with self._changing():
-            write_secret(self.folder / name, pairing.model_dump_json())
+            write_secret(path, pairing.model_dump_json())
+            for other, each in self._by_path().items():
+                if other != path and each.role == pairing.role and peer.replaces(each.peer):
+                    other.unlink(missing_ok=True)
 
     def revoke(self, name_or_id: str) -> list[StoredPairing]:
         """Delete and return the pairings with this machine name or ID."""
@@ -96,7 +104,7 @@ class PairingStore:
         found = {}
         for path in sorted(self.folder.glob("*.pairing")):
             with suppress(OSError, ValueError):
-                found[path] = StoredPairing.model_validate_json(path.read_bytes())
+                found[path] = _read_pairing(path)
         return found
 
     @contextmanager
@@ -109,3 +117,20 @@ class PairingStore:
                 f"Cannot write to {self.folder}: {error.strerror}. Make the folder writable, or "
                 "set XDG_CONFIG_HOME to another one."
             ) from None
+
+
+def _read_pairing(path: Path) -> StoredPairing:
+    """Read a pairing, and convert one that holds a shared secret, as releases before 0.9 wrote.
+
+    Both sides derive the same keys from the secret, so they need not be upgraded at the same time.
+    """
+    fields = json.loads(path.read_bytes())
+    if not isinstance(fields, dict) or "keys" in fields:
+        return StoredPairing.model_validate(fields)
+    if len(secret := bytes.fromhex(str(fields.get("secret", "")))) < MIN_SECRET_BYTES:
+        raise ValueError("The pairing has no secret.")
+    keys = PinnedKeys.derive(secret, is_run=fields.get("role") == "agent")
+    pairing = StoredPairing.model_validate({**fields, "keys": keys})
+    with suppress(OSError):  # In a read-only folder, it is converted each time.
+        write_secret(path, pairing.model_dump_json())
+    return pairing
