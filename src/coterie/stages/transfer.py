@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.data.pretrained import model_cache
+from coterie.data.pretrained.download_lock import download_lock
 from coterie.machine.atomic_file import replace_file
 from coterie.machine.byte_ranges import ByteRange
 from coterie.stages.wire import Message
@@ -47,7 +48,7 @@ async def receive_into(context: StageContext, request: Message, folder: Path) ->
     listing = WeightsListing.decode(request.values["files"])
 
     def receive() -> None:
-        with model_cache.transfer_lock(folder):
+        with download_lock(folder):
             _download(context, listing, folder)
 
     await in_background(receive)
@@ -65,7 +66,7 @@ async def receive_temporarily(
     def receive() -> tempfile.TemporaryDirectory[str]:
         models = model_cache.writable_models_folder()
         folder = models / block_hash(listing.model.encode())[:32]
-        with model_cache.transfer_lock(folder):
+        with download_lock(folder):
             _download(context, listing, folder)
             # Windows cannot delete weights that a model has mapped into memory.
             private = tempfile.TemporaryDirectory(dir=models, ignore_cleanup_errors=True)

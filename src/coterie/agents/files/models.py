@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.data.pretrained import model_cache
+from coterie.data.pretrained.download_lock import download_lock
 from coterie.data.pretrained.model_files import SENDABLE_FILES, cached_snapshot, has_all_weights
 from coterie.errors import CoterieError, JobError
 from coterie.runs.log.event_text import printable
@@ -122,7 +123,7 @@ class ModelReceiver:
         part = "weights" if request.with_weights else "configuration and tokenizer"
         what = f"the {part} of {request.name}"
         request_block = functools.partial(self._client.request, messages.MODEL_BLOCKS)
-        with model_cache.transfer_lock(folder):
+        with download_lock(folder):
             with suppress(OSError):  # The download explains what is wrong with the disk.
                 model_cache.mark_used(folder, request.name)
             Download(request_block, folder, what, model_cache.DISK_REMEDY, similar_files).run(files)
