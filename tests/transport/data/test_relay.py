@@ -40,7 +40,7 @@ from coterie.transport.data.relay_chunks import (
     PEER_JOINED,
     MessageChunk,
 )
-from coterie.transport.data.relay_mailbox import WINDOW
+from coterie.transport.data.relay_window import MAX_WINDOW, WINDOW
 
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise
 KEYS, OTHER = CoordinatorKeys.make(), CoordinatorKeys.make()
@@ -420,11 +420,11 @@ def test_a_peer_that_ignores_the_window_is_limited(network: Network) -> None:
     mute.send_multipart(MessageChunk(HELLO, "mute").frames())
     mute.recv_multipart()
     greedy.send_multipart(MessageChunk(HELLO, "greedy").frames())
-    for number in range(5 * WINDOW):
+    for number in range(5 * MAX_WINDOW):
         greedy.send_multipart(MessageChunk(CHUNK, "mute", "c", number, 0, 1, 0, b"x").frames())
     greedy.send_multipart(GOOD.frames())
     network.server.receive_message("c")
-    assert network.server._peers["mute"].chunks.count("greedy") <= 2 * WINDOW
+    assert network.server._peers["mute"].chunks.count("greedy") <= 2 * MAX_WINDOW
     assert "unacknowledged" in network.rejections[0][1]
 
 

@@ -25,13 +25,13 @@ from coterie.transport.data.relay_chunks import (
     decode_chunk,
 )
 from coterie.transport.data.relay_mailbox import (
-    WINDOW,
     Mailbox,
     _ReceiveBuffer,
     _SendBuffer,
     _version_of,
     group_channel,
 )
+from coterie.transport.data.relay_window import WINDOW
 
 SIZES = st.sampled_from([0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
 names = st.text(min_size=1, max_size=8)

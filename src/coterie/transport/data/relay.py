@@ -1,10 +1,10 @@
 """The parameter-server transport: a relay for peers that can only connect outwards.
 
 The relay runs in the parameter server's process and is its mailbox too; agents of other machines
-reach it through the coordinator's port. It holds at most twice `WINDOW` chunks for each pair of
-peers and has at most `WINDOW` on their way to a peer, so that a slow peer fills neither the relay
-nor the kernel's buffers. Whoever holds the agents' key may use any name. The coordinator imports
-this module without torch.
+reach it through the coordinator's port. It holds at most two windows of chunks for each pair of
+peers and has at most one on its way to a peer, so that a slow peer fills neither the relay nor the
+kernel's buffers. Whoever holds the agents' key may use any name. The coordinator imports this
+module without torch.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ from coterie.transport.data.relay_chunks import (
     RoundRobinQueue,
     decode_chunk,
 )
-from coterie.transport.data.relay_mailbox import WINDOW, Mailbox, group_channel
+from coterie.transport.data.relay_mailbox import Mailbox, group_channel
+from coterie.transport.data.relay_window import MAX_WINDOW, Window
 
 if TYPE_CHECKING:
     from torch import Tensor, dtype
@@ -258,13 +259,18 @@ class _PeerQueue:
     def __init__(self, session: int) -> None:
         self.session = session
         self.chunks = RoundRobinQueue()
-        self.in_flight: set[tuple[str, int, int]] = set()
+        self.in_flight: dict[tuple[str, int, int], float] = {}  # with the time of sending
+        self._window = Window()
 
     def next_chunk(self) -> MessageChunk | None:
-        chunk = self.chunks.take() if len(self.in_flight) < WINDOW else None
+        chunk = self.chunks.take() if len(self.in_flight) < self._window.size else None
         if chunk is not None:
-            self.in_flight.add(chunk.key)
+            self.in_flight[chunk.key] = time.monotonic()
         return chunk
+
+    def acknowledge(self, key: tuple[str, int, int]) -> None:
+        if (sent_s := self.in_flight.pop(key, None)) is not None:
+            self._window.acknowledge(time.monotonic() - sent_s, len(self.in_flight) + 1)
 
 
 class RelayServer(Mailbox):
@@ -336,7 +342,7 @@ class RelayServer(Mailbox):
             self._announce(origin, chunk.message_id)
             return
         if chunk.kind >= ACK and origin in self._peers:
-            self._peers[origin].in_flight.discard(chunk.key)
+            self._peers[origin].acknowledge(chunk.key)
         forwarded, peer = chunk._replace(peer=origin), self._peers.get(chunk.peer)
         if chunk.peer == self.me:
             self._on_chunk(forwarded)
@@ -344,8 +350,8 @@ class RelayServer(Mailbox):
             return  # the sender keeps it, and sends it again once that peer has connected
         elif chunk.kind >= ACK:
             self._send(chunk.peer, forwarded)
-        elif peer.chunks.count(origin) >= 2 * WINDOW:
-            raise BadMessage(f"It sent more than {WINDOW} unacknowledged chunks to {chunk.peer}.")
+        elif peer.chunks.count(origin) >= 2 * MAX_WINDOW:
+            raise BadMessage(f"It sent too many unacknowledged chunks to {chunk.peer}.")
         else:
             peer.chunks.put(forwarded)
 

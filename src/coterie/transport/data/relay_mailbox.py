@@ -1,7 +1,7 @@
 """Sends and receives messages in chunks, reliably and in order, without opening a connection.
 
-Order is kept for each channel between two peers. At most `WINDOW` chunks to a peer are
-unacknowledged, which bounds all queues on the way. Chunks are kept until they are acknowledged, and
+Order is kept for each channel between two peers. A `Window` limits the unacknowledged chunks to
+a peer, which bounds all queues on the way. Chunks are kept until they are acknowledged, and
 sent again after either end has reconnected, so that a short disconnection loses nothing.
 """
 
@@ -11,7 +11,8 @@ import contextlib
 import secrets
 import socket
 import threading
-from collections import Counter, deque
+import time
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 
 from coterie.errors import Aborted, TrainingError
@@ -27,8 +28,7 @@ from coterie.transport.data.relay_chunks import (
     RoundRobinQueue,
     split_message,
 )
-
-WINDOW = 8  # unacknowledged chunks from one peer to another, and from the server to a peer
+from coterie.transport.data.relay_window import MAX_WINDOW, Window
 
 
 class _SendBuffer:
@@ -39,15 +39,17 @@ class _SendBuffer:
         self.urgent: deque[MessageChunk] = deque()  # acknowledgements and repetitions
         self._in_flight: dict[tuple[str, int, int], MessageChunk] = {}
         self._num_in_flight: Counter[str] = Counter()
+        self._windows = defaultdict[str, Window](Window)
+        self._sent_s: dict[tuple[str, int, int], float] = {}
 
     def next_chunk(self) -> MessageChunk | None:
         if self.urgent:
             return self.urgent.popleft()
-        chunk = self.waiting.take(lambda peer: self._num_in_flight[peer] < WINDOW)
+        chunk = self.waiting.take(lambda peer: self._num_in_flight[peer] < self._windows[peer].size)
         if chunk is None:
             return None
         self._num_in_flight[chunk.peer] += 1
-        self._in_flight[chunk.key] = chunk
+        self._in_flight[chunk.key], self._sent_s[chunk.key] = chunk, time.monotonic()
         return self._with_previous(chunk)
 
     def _with_previous(self, chunk: MessageChunk) -> MessageChunk:
@@ -63,9 +65,13 @@ class _SendBuffer:
         ):
             return  # it will be sent again, after the missing one
         del self._in_flight[answer.key]
+        delay_s = time.monotonic() - self._sent_s.pop(answer.key)
+        self._windows[chunk.peer].acknowledge(delay_s, self._num_in_flight[chunk.peer])
         self._num_in_flight[chunk.peer] -= 1
 
     def resend(self, is_affected: Callable[[str], bool]) -> None:
+        for peer in filter(is_affected, list(self._windows)):  # The path may be another one now.
+            del self._windows[peer]
         kept = [chunk for chunk in self.urgent if chunk.kind >= ACK or not is_affected(chunk.peer)]
         lost = [chunk for chunk in self._in_flight.values() if is_affected(chunk.peer)]
         self.urgent = deque([*kept, *map(self._with_previous, lost)])
@@ -89,7 +95,7 @@ class _ReceiveBuffer:
     def add_chunk(self, chunk: MessageChunk) -> int:
         """Add a chunk, and return the acknowledgement to send: ACK or NACK."""
         key = (chunk.peer, chunk.message_id)
-        finished = self._finished_ids.setdefault(chunk.peer, deque(maxlen=8 * WINDOW))
+        finished = self._finished_ids.setdefault(chunk.peer, deque(maxlen=8 * MAX_WINDOW))
         if chunk.kind == DISCARDED or 0 <= _version_of(chunk.channel) < self.oldest_version:
             self._partial.pop(key, None)
             finished.append(chunk.message_id)
