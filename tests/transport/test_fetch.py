@@ -71,3 +71,13 @@ def test_only_admitted_agents_get_responses(channel: FetchChannel) -> None:
     assert channel.client("ann", temporary).request("echo", b"").result(60) == b"ann"
     assert "expired" in str(channel.client("bob", temporary).request("echo", b"").exception(60))
     assert "refused" in str(channel.client("cy", unknown).request("echo", b"").exception(60))
+
+
+def test_clients_can_be_closed_while_the_port_refuses(channel: FetchChannel) -> None:
+    """With ZeroMQ's own SOCKS client, this aborted the process."""
+    channel.stop()
+    for _ in range(3):
+        ann = channel.client("ann")
+        assert ann.request("echo", b"", wait_s=0.0).exception(60)
+        ann.close()
+    channel.start()

@@ -22,12 +22,15 @@ from coterie.federation.messages import (
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.terms import Terms
 from coterie.runs.folder.liveness import mark_alive
+from coterie.transport.connection.silence import MIN_SILENCE_S, TcpState, silence_limit_s
 from coterie.transport.control.guest_channel import Arrival, GuestServer, Oversized
 from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file, read_key_files
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
 POLL_S = 0.1
-SILENT_S = 10.0  # a guest is lost after this silence; it sends heartbeats while it trains
+# A guest's process is lost after this silence, and its machine sooner. Heartbeats continue while it
+# trains.
+SILENT_S = 10.0
 MAX_GREETINGS_PER_S = 4  # per guest, because each needs a large response
 
 
@@ -137,9 +140,13 @@ class NetworkLink:
         self._checked_s = self._listened_s
         self._num_greetings.clear()
         mark_alive()
+        states = self._server.tcp_states()
         for name in sorted(roster.present):
-            if self._listened_s - self._heard_s[name] > SILENT_S:
-                roster.leave(name, "lost", f"silent for {SILENT_S:g} s")
+            state = states.get(self._connections.get(name, b""), TcpState(0.0, 0.0))
+            silent_s = self._listened_s - self._heard_s[name]
+            floor_s = MIN_SILENCE_S if state.remaining_s() < 0 else SILENT_S
+            if silent_s > silence_limit_s(state.round_trip_s, floor_s):
+                roster.leave(name, "lost", f"silent for {silent_s:.0f} s")
 
     def _dismiss(self, connection: bytes, reason: str) -> None:
         self._send(connection, Notice(text=reason, is_dismissal=True))

@@ -31,6 +31,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.process_logs import COORDINATOR, append_line
+from coterie.transport.connection.listen_addresses import remember_interfaces
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
 CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # Windows has no other signal
@@ -126,6 +127,7 @@ class _CoordinatorSupervisor:
         if self._fork_server is not None:
             command.append(self._fork_server.argument)
             descriptors += (self._fork_server.requests.fileno(),)
+        remember_interfaces()
         popen = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,

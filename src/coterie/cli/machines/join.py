@@ -234,7 +234,9 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
 
     agent_name, arguments = _choose_name(name), options.agent_arguments()
     if code:
-        pair(code, options.at, agent_name, options.wait, [f"--name={agent_name}", *arguments])
+        pair(
+            code, options.at, agent_name, options.wait, [f"--name={name}"] * bool(name) + arguments
+        )
     elif name or arguments or options.at:
         raise JobError(
             "Without a code, --stay uses the options that are stored with each pairing. Remove "
@@ -271,10 +273,11 @@ def _join_as_agent(
     from coterie.scripts.relaunch import JoinCommand
 
     rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
+    if not int(pid):
+        agent_name = _check_access(endpoint, join_key, agent_name, options.wait, name is None)
     arguments = [endpoint, f"--name={agent_name}", f"--beside={beside}", *options.agent_arguments()]
     command, files = JoinCommand(arguments, join_key), None
     if not int(pid):
-        _check_access(endpoint, join_key, agent_name, options.wait)
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
     with files or nullcontext():
         import_torch(AGENT_MODULE)
@@ -337,16 +340,17 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
     )
 
 
-def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
-    """Check the key before the slow import of torch."""
+def _check_access(
+    endpoint: str, key: Path | JoinKey, name: str, waits: bool, may_rename: bool
+) -> str:
+    """Check the key before the slow import of torch, and return the name to join with."""
     from coterie.transport.control import channel
     from coterie.transport.control.keys import JoinKey
 
     join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
     if waits:
         wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}")
-    address_towards(endpoint)  # This reports an unknown host immediately.
-    channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S)
+    return channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S, may_rename)
 
 
 def _watch_parent(parent_pid: int) -> ProcessWatchdog:

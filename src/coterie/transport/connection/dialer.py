@@ -15,10 +15,12 @@ from coterie.transport.connection import sockets, tcp
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
 from coterie.transport.connection.locator import Locator
-from coterie.transport.connection.silence import RUN_SILENCE_S, read_tcp_state, silence_limit_s
+from coterie.transport.connection.silence import RUN_SILENCE_S, read_tcp_state
+from coterie.transport.connection.tunnel import Tunnel
 
 RECONNECT_MS = 200
 TICK_S = 0.25
+SUSPECT_S = 2.0  # After this silence, the search begins while the connection is still kept.
 HANDSHAKE_ROUND_TRIPS = 3  # of the greeting and of CURVE
 
 
@@ -47,15 +49,21 @@ class Dialer:
         sockets.use_client_keys(dealer, server_public or key.server_public, key.agent_secret)
         dealer.identity, dealer.reconnect_ivl = identity, RECONNECT_MS
         dealer.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
-        self._handshakes = HandshakeMonitor(dealer, on_connection=self._on_connection)
-        self.monitor = self._handshakes.socket
         self._service = "" if locator.is_direct else channel.service
+        if self._service:
+            dealer.handshake_ivl = 0  # The tunnel keeps it waiting while the run is unreachable.
+        self._handshakes = HandshakeMonitor(dealer, None if self._service else self._on_descriptor)
+        self.monitor = self._handshakes.socket
+        self._tunnel: Tunnel | None = None
         self._connection: tuple[int, Any] | None = None  # its descriptor and its own address
         self._opened_s = self.next_check_s = 0.0
-        self._is_refused = self._was_gone = False
-        self._num_stuck = 0
+        self._is_refused = self._was_gone = self._is_suspect = False
         self._dial()
         locator.add(self)
+
+    @property
+    def is_responsive(self) -> bool:
+        return self.is_connected and not self._is_suspect
 
     def update(self) -> list[Handshake]:
         """Repair the connection if necessary, and return what has happened since the last call."""
@@ -76,67 +84,77 @@ class Dialer:
         self.socket.disable_monitor()
         self.monitor.close(linger=0)
         self.socket.close(linger=sockets.LINGER_MS if delivers else 0)
+        if self._tunnel is not None:
+            self._tunnel.close(sockets.LINGER_MS / 1000 if delivers else 0.0)
 
     def _record(self, event: Handshake) -> Handshake:
         if event is Handshake.ACCEPTED:
-            self.is_connected = True
+            self.is_connected, self._is_suspect = True, False
             self.num_connections += 1
             self.round_trip_s = (time.monotonic() - self._opened_s) / HANDSHAKE_ROUND_TRIPS
             self._is_broken()  # The kernel's round trip is more exact.
-            self.locator.record_contact(self._connection[1][0] if self._connection else "")
+            self.locator.record_contact(known[1][0] if (known := self._connection) else "")
         elif event is Handshake.DISCONNECTED:
-            self.is_connected, self._connection, self._dialed_s = False, None, time.monotonic()
+            self.is_connected, self._dialed_s = False, time.monotonic()
+            self._is_suspect = False
+            if not self._service:  # A tunnel may have reported its next connection already.
+                self._connection = None
         elif event is Handshake.KEY_REFUSED:
             self._is_refused = True
         return event
 
     def _check(self) -> list[Handshake]:
-        if self._is_broken():
+        if self._is_broken() or (self._is_suspect and self._endpoint != self.locator.endpoint):
             self._redial()
             return [Handshake.DISCONNECTED]
         was_gone, self._was_gone = self._was_gone, self.locator.is_gone and not self.is_connected
         if self._was_gone and not was_gone:
             return [Handshake.RUN_GONE]
-        if not self.is_connected and (self._endpoint != self.locator.endpoint or self._is_stuck()):
+        # An attempt that has begun during an outage may wait for seconds before TCP repeats it.
+        is_stale = bool(self._service) and self.locator.found_s > self._dialed_s
+        if not self.is_connected and (is_stale or self._endpoint != self.locator.endpoint):
             self._redial()
         return []
 
-    def _is_stuck(self) -> bool:
-        """Check for a request for a service that takes too long, since ZeroMQ never times it."""
-        if not self._service or self._connection is not None:
-            return False
-        limit_s = silence_limit_s(self.round_trip_s, RUN_SILENCE_S)
-        is_late = time.monotonic() - self._dialed_s > limit_s * (1 + self._num_stuck % 4)
-        self._num_stuck += is_late  # Some attempts get more time, in case the link is very slow.
-        return is_late or self.locator.found_s > self._dialed_s
-
     def _is_broken(self) -> bool:
-        if self._connection is None:
+        if (known := self._connection) is None:
             return False
-        descriptor, own_address = self._connection
+        descriptor, own_address = known
         with suppress(OSError), borrowed_socket(descriptor) as connection:
             # ZeroMQ may have closed the descriptor, and another socket may have its number.
             if connection.getsockname() == own_address and (state := read_tcp_state(connection)):
                 self.round_trip_s = state.round_trip_s
+                self._is_suspect = state.remaining_s(SUSPECT_S) < 0
                 if state.remaining_s(RUN_SILENCE_S) < 0:
                     return True
         return not is_own_address(own_address)
 
-    def _on_connection(self, descriptor: int) -> None:
-        self._opened_s = time.monotonic()
+    def _on_descriptor(self, descriptor: int) -> None:
         with suppress(OSError), borrowed_socket(descriptor) as connection:  # It may be closed.
-            if connection.family in (socket.AF_INET, socket.AF_INET6):
-                self._connection = descriptor, connection.getsockname()
-            if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+            self._on_connection(connection)
+
+    def _on_connection(self, connection: socket.socket) -> None:
+        """Prepare a new TCP connection to the run. A tunnel calls this from its own thread."""
+        self._opened_s = time.monotonic()
+        if connection.family in (socket.AF_INET, socket.AF_INET6):
+            self._connection = connection.fileno(), connection.getsockname()
+        if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
+            with suppress(OSError):
                 connection.setsockopt(socket.IPPROTO_TCP, option, self._channel.max_unsent_bytes)
 
     def _dial(self) -> None:
         self._endpoint, self._dialed_s = self.locator.endpoint, time.monotonic()
-        self._url = tcp.connect(self.socket, self._endpoint, self._service)
+        if self._service:
+            self._tunnel = Tunnel(self._endpoint, self._service, self._on_connection)
+        self._url = tcp.connect(
+            self.socket, self._tunnel.endpoint if self._tunnel else self._endpoint
+        )
 
     def _redial(self) -> None:
         with suppress(zmq.ZMQError):  # ZeroMQ forgets an endpoint after an error of the protocol.
             self.socket.disconnect(self._url)
+        if self._tunnel is not None:
+            self._tunnel.close()
         self._handshakes.read_waiting()  # These events belong to the former connection.
-        self.is_connected, self._connection = False, None
+        self.is_connected, self._is_suspect, self._connection = False, False, None
         self._dial()

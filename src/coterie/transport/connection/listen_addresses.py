@@ -2,10 +2,30 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 
 from coterie.machine.addresses import is_loopback, is_wildcard
 from coterie.machine.interfaces import InterfaceAddress, own_addresses, reachable_hosts
+
+INTERFACES_VARIABLE = "COTERIE_INTERFACES"
+
+
+def remember_interfaces() -> None:
+    """Let child processes know the interface of each address, even after it has disappeared."""
+    known = _remembered() | {each.host: each.interface for each in own_addresses()}
+    os.environ[INTERFACES_VARIABLE] = "\n".join(map(" ".join, known.items()))
+
+
+def moved_host(host: str) -> str:
+    """Return where a restarted coordinator listens, if the one before it has listened on `host`."""
+    interface = _remembered().get(host)
+    return (interface and replacement(host, interface, own_addresses())) or host
+
+
+def _remembered() -> dict[str, str]:
+    lines = os.environ.get(INTERFACES_VARIABLE, "").splitlines()
+    return dict(line.partition(" ")[::2] for line in lines)
 
 
 def replacement(host: str, interface: str, addresses: Sequence[InterfaceAddress]) -> str:

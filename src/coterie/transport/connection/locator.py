@@ -44,12 +44,13 @@ ADDRESSES_VARIABLE = "COTERIE_RUN_ADDRESSES"  # what a process hands on to those
 
 
 class Connection(Protocol):
-    is_connected: bool
+    @property
+    def is_responsive(self) -> bool: ...
 
 
 @dataclass
 class Outage:
-    """The time since all connections to a run were lost. It does not count a suspended process."""
+    """The time since a run has last responded, without any time for which this process slept."""
 
     lost_s: float = 0.0
     refused_s: float = 0.0
@@ -163,7 +164,7 @@ class Locator:
             time.sleep(POLL_S)
             now_s = time.monotonic()
             elapsed_s, before_s = min(now_s - before_s, 4 * POLL_S), now_s
-            if any(each.is_connected for each in list(connections)):
+            if any(each.is_responsive for each in list(connections)):
                 self._end_outage()
                 if now_s >= refresh_s and self.asks_for_addresses and not _is_local(self.given):
                     refresh_s = now_s + REFRESH_S

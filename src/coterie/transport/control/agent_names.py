@@ -21,6 +21,9 @@ class NameRequest(BaseModel, frozen=True):
     host_name: str = Field(max_length=MAX_NAME_LENGTH)
     machine_id: str = Field(pattern=r"^[0-9a-f]{6,64}$")
 
+    def encode(self) -> bytes:
+        return self.model_dump_json().encode()
+
 
 @dataclass
 class AgentNames:

@@ -23,7 +23,7 @@ from pydantic import ValidationError
 
 import coterie
 from coterie.errors import JoinError, TrainingError
-from coterie.machine.addresses import doctor_advice
+from coterie.machine.addresses import address_towards, doctor_advice
 from coterie.machine.identity import machine_id
 from coterie.runs.folder.liveness import clear_mark, mark_alive
 from coterie.runs.log.event_text import printable
@@ -184,7 +184,7 @@ class ControlClient:
         Once it has been reached, this keeps waiting, because the coordinator may only be slow or
         offline. A run that is gone produces an urgent `Stop`.
         """
-        while (message := self.inbox.get(timeout_s)) is None and self.num_connections:
+        while (message := self.inbox.get(timeout_s)) is None and self._dialer.locator.has_met:
             if self._is_closed or self.disconnect_reason:
                 break
         return message
@@ -341,11 +341,38 @@ def name_of_agent(identity: bytes) -> str:
     return re.sub(r":\d+(:[0-9a-f#]+)?$", "", identity.decode(errors="replace"))
 
 
-def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> None:
+def check_join_key(
+    endpoint: str, key: JoinKey, name: str, timeout_s: float, may_rename: bool = False
+) -> str:
     """Raise `JoinError` if the run does not accept a key. This runs before torch is loaded.
 
     The coordinator replies to an unknown agent's heartbeat with `WhoAreYou` or a refusal.
+
+    Returns:
+        The name. With `may_rename`, that is the one which the run gives to this machine.
     """
+    locator = Locator.of(endpoint, key)
+    if not locator.has_met:
+        address_towards(endpoint)  # This reports an unknown host immediately.
+    _await_reply(endpoint, key, name, timeout_s)
+    request = NameRequest(host_name=name, machine_id=machine_id()).encode() if may_rename else None
+    response = probe(locator.endpoint, key, CONNECT_TIMEOUT_S, request or PROBE_REQUEST)
+    if not isinstance(response, ProbeResponse):
+        return name
+    if not response.version:  # Releases before 0.9 do not know the request for a name.
+        known = probe(locator.endpoint, key, CONNECT_TIMEOUT_S)
+        response = known if isinstance(known, ProbeResponse) else response
+    locator.learn(response)
+    # The other channels of another release would not respond at all.
+    if refusal := version_refusal(coterie.__version__, printable(response.version)[:40]):
+        raise JoinError(f"Cannot join the run at {endpoint}: {refusal}")
+    if response.name not in ("", name):
+        name = to_agent_name(response.name)
+        _await_reply(endpoint, key, name, timeout_s)  # A temporary key admits it by its name.
+    return name
+
+
+def _await_reply(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> None:
     client = ControlClient(endpoint, key, make_identity(name))
     try:
         reply = client.next_message(timeout_s)
@@ -358,19 +385,6 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
             f"No coordinator that knows this key responded at {endpoint} within {timeout_s:.0f} "
             f"s. {doctor_advice(endpoint)}"
         )
-    locator = Locator.of(endpoint, key)
-    if isinstance(response := probe(locator.endpoint, key, timeout_s), ProbeResponse):
-        locator.learn(response)
-        # The other channels of another release would not respond at all.
-        if refusal := version_refusal(coterie.__version__, printable(response.version)[:40]):
-            raise JoinError(f"Cannot join the run at {endpoint}: {refusal}")
-
-
-def request_name(endpoint: str, key: JoinKey, host_name: str) -> str:
-    """Return the name that the run gives to this machine, or the host name if it gives none."""
-    request = NameRequest(host_name=host_name, machine_id=machine_id()).model_dump_json().encode()
-    response = probe(Locator.of(endpoint, key).endpoint, key, CONNECT_TIMEOUT_S, request)
-    return to_agent_name((isinstance(response, ProbeResponse) and response.name) or host_name)
 
 
 class ControlServer:

@@ -24,6 +24,7 @@ from coterie.transport.connection.dialer import TICK_S, Dialer
 from coterie.transport.connection.handshake import Handshake
 from coterie.transport.connection.locator import Locator
 from coterie.transport.connection.probe import PROBE_REQUEST, ProbeResponse
+from coterie.transport.connection.silence import TcpState
 from coterie.transport.connection.sockets import sender_key
 from coterie.transport.control import channel
 from coterie.transport.control.encoding import encode_refusal
@@ -118,6 +119,10 @@ class GuestServer:
             return None
         name = self._names[sender_key(chunk)]
         return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
+
+    def tcp_states(self) -> dict[bytes, TcpState]:
+        """Return the kernel's view of each connection, on systems that tell it."""
+        return self._port.forwarder.tcp_states()
 
     def send(self, connection: bytes, message: bytes) -> None:
         """Send a message without blocking, or discard it if the guest is gone."""

@@ -1,8 +1,8 @@
 """Forwards connections from one public port to the sockets of a run.
 
-A client asks for a service with SOCKS5, which ZeroMQ has built in. Without such a request, it
-reaches the control channel, so that every release can learn the run's version. An invitation's
-exchange starts with a signature of its own. Everything after those first bytes is copied unread.
+A client asks for a service with SOCKS5. Without such a request, it reaches the control channel, so
+that every release can learn the run's version. An invitation's exchange starts with a signature of
+its own. Everything after those first bytes is copied unread.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from coterie.errors import JobError
 from coterie.machine.addresses import endpoint_of, listen_on, parse_listen_address, split_host_port
 from coterie.transport.connection import sockets, socks
 from coterie.transport.connection.channels import CALLS, CONTROL, RELAY, SERVICES, Channel
-from coterie.transport.connection.listen_addresses import ListenAddresses
-from coterie.transport.connection.silence import PING_S, read_tcp_state
+from coterie.transport.connection.listen_addresses import ListenAddresses, moved_host
+from coterie.transport.connection.silence import PING_S, TcpState, read_tcp_state
 
 LOOPBACK = sockets.LOOPBACK  # where coordinator and parameter server listen
 SIGNATURE_TIMEOUT_S = 10.0  # for a client to say what it wants
@@ -49,6 +49,7 @@ def open_listen_socket(address: str) -> socket.socket:
     '127.0.0.1'
     """
     host, port = parse_listen_address(address)
+    host = moved_host(host)
     if port == 0 and PAIRING_PORT_VARIABLE in os.environ:
         with suppress(OSError):
             return listen_on(host, INVITING_PORT)
@@ -64,7 +65,10 @@ def open_listen_socket(address: str) -> socket.socket:
 class _Backlog:
     """Counts what a client has sent since its reader has last caught up with it."""
 
-    def __init__(self, max_bytes: float, num_drains: Callable[[], int]) -> None:
+    def __init__(
+        self, client: socket.socket, max_bytes: float, num_drains: Callable[[], int]
+    ) -> None:
+        self.client, self.identity = client, b""
         self.read_at_drain = math.inf  # the number of drains when a whole message was first read
         self._max_bytes, self._num_drains, self._num_bytes = max_bytes, num_drains, 0
 
@@ -120,10 +124,16 @@ class PortForwarder:
         for channel in (RELAY, CALLS):
             self.forward(channel, address)
 
-    def mark_read(self, port: int) -> None:
+    def mark_read(self, port: int, identity: bytes = b"") -> None:
         """Record that the target has read a whole message from the client at `port`."""
         if (backlog := self._backlogs.get(port)) is not None:
+            backlog.identity = identity
             backlog.read_at_drain = min(backlog.read_at_drain, self._num_drains)
+
+    def tcp_states(self) -> dict[bytes, TcpState]:
+        """Return the state of each client's newest connection, by the identity of its messages."""
+        clients = [each for each in list(self._backlogs.values()) if each.identity]
+        return {each.identity: state for each in clients if (state := read_tcp_state(each.client))}
 
     def mark_drained(self) -> None:
         """Record that the target has read all messages that have arrived."""
@@ -233,7 +243,7 @@ class PortForwarder:
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         port = target.getsockname()[1]
         max_bytes = self._max_unread_bytes if service == _CONTROL else math.inf
-        backlog = self._backlogs[port] = _Backlog(max_bytes, lambda: self._num_drains)
+        backlog = self._backlogs[port] = _Backlog(client, max_bytes, lambda: self._num_drains)
         copies = [_OneWayCopy(client, target, backlog.add).done, _OneWayCopy(target, client).done]
         try:
             floor_s = math.inf if service == _PAIRING else SERVICES.get(service, CONTROL).silence_s

@@ -64,7 +64,7 @@ class RunPort:
             borrowed_socket(int(frames[-1].get(zmq.SRCFD))) as source,
         ):
             if source.family == socket.AF_INET:
-                self.forwarder.mark_read(source.getpeername()[1])
+                self.forwarder.mark_read(source.getpeername()[1], frames[0].bytes)
         return frames
 
     def close(self) -> None:

@@ -1,0 +1,126 @@
+"""When a client waits for its run, where it looks, and when it concludes that the run is gone."""
+
+import socket
+from contextlib import ExitStack, closing
+
+import pytest
+import zmq
+
+import coterie
+from coterie.errors import JoinError
+from coterie.machine.interfaces import InterfaceAddress
+from coterie.transport.connection import listen_addresses, locator
+from coterie.transport.connection.locator import Locator, Outage
+from coterie.transport.connection.probe import Finding, ProbeResponse
+from coterie.transport.connection.sockets import use_client_keys
+from coterie.transport.control import channel
+from coterie.transport.control.channel import ControlClient, ControlServer
+from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.messages import Goodbye, WhoAreYou
+
+
+@pytest.fixture
+def keys():
+    return CoordinatorKeys.make()
+
+
+def receive(server, wanted=Goodbye):
+    wakeup, other = socket.socketpair()
+    with wakeup, other:
+        for _ in range(600):
+            while received := server.receive():
+                if isinstance(received[1], wanted):
+                    return received[0]
+            server.wait(0.1, wakeup)
+    pytest.fail("Nothing has arrived.")
+
+
+def test_only_an_unbroken_refusal_counts():
+    outage = Outage()
+    for is_refusing, elapsed_s in [(True, 50), (False, 86_400), (True, 20)]:
+        outage.is_refusing = is_refusing
+        outage.advance(elapsed_s)
+    assert outage.refused_s == 20
+
+
+@pytest.mark.parametrize(
+    ("finding", "own_host", "gone_after_s"),
+    [
+        (Finding.UNKNOWN, "10.0.0.2", None),
+        (Finding.REFUSED, "10.0.0.2", locator.REFUSED_S),
+        (Finding.REFUSED, "192.168.1.2", locator.DOUBTFUL_REFUSED_S),
+    ],
+)
+def test_silence_is_never_the_end_of_a_run(keys, monkeypatch, finding, own_host, gone_after_s):
+    monkeypatch.setattr(locator, "look_at", lambda endpoint, key: (finding, own_host))
+    found, told = Locator("192.0.2.7:7000", keys.join_key), []
+    found.tell, found._start = told.append, lambda name, search: search()
+    found.record_contact("10.0.0.2")
+    ended_s = None
+    for now_s in range(5, 10_000, 5):
+        found._continue_outage(5.0)
+        ended_s = ended_s or (now_s if found.is_gone else None)
+    assert ended_s == (gone_after_s and pytest.approx(gone_after_s, abs=10))
+    assert len(told) == 1
+
+
+def test_a_client_follows_the_runs_key_and_hands_the_address_on(keys, monkeypatch):
+    monkeypatch.setattr(locator, "POLL_S", 0.02)
+    monkeypatch.setattr(locator, "SEARCH_S", 0.02)
+    with ExitStack() as stack:
+        first, second, stranger = (
+            stack.enter_context(closing(ControlServer("127.0.0.1:0", each)))
+            for each in (keys, keys, CoordinatorKeys.make())
+        )
+        client = stack.enter_context(closing(ControlClient(first.endpoint, keys.join_key, "ann")))
+        client.send(Goodbye())
+        first.send(receive(first), WhoAreYou())
+        assert client.inbox.get(60) == WhoAreYou()
+        Locator.of(first.endpoint, keys.join_key)._told = [stranger.endpoint, second.endpoint]
+        first.close()
+        assert receive(second, object) == b"ann"
+        assert (client.endpoint, client.num_connections) == (second.endpoint, 2)
+    assert locator.current_endpoint(first.endpoint) == second.endpoint
+    monkeypatch.setenv(*next(iter(locator.addresses_environment().items())))
+    assert Locator(first.endpoint, keys.join_key).endpoint == second.endpoint
+    assert Locator(first.endpoint, CoordinatorKeys.make().join_key).endpoint == first.endpoint
+
+
+def test_a_run_cannot_name_anything_but_endpoints():
+    with pytest.raises(ValueError, match="not HOST:PORT"):
+        ProbeResponse(endpoints=("192.0.2.7:1 other",))
+
+
+def test_a_restarted_coordinator_listens_on_the_same_interface(monkeypatch):
+    monkeypatch.setenv(listen_addresses.INTERFACES_VARIABLE, "")
+    for host in ("10.8.0.2", "10.8.0.3"):
+        now = [InterfaceAddress("eth0", "192.168.1.9"), InterfaceAddress("Work VPN", host)]
+        monkeypatch.setattr(listen_addresses, "own_addresses", now.copy)
+        listen_addresses.remember_interfaces()
+    moved = [listen_addresses.moved_host(host) for host in ("10.8.0.2", "127.0.0.1", "")]
+    assert moved == ["10.8.0.3", "127.0.0.1", ""]
+
+
+def test_a_download_of_an_older_release_is_told_to_upgrade(keys):
+    with (
+        closing(ControlServer("127.0.0.1:0", keys)) as server,
+        zmq.Context() as context,
+        context.socket(zmq.DEALER) as old,
+    ):
+        use_client_keys(old, keys.join_key.server_public, keys.join_key.agent_secret)
+        old.identity, old.linger = b"ann:1:00#00".ljust(254, b"\0"), 0
+        old.connect(f"tcp://{server.endpoint}")
+        old.send(b'{"kind":"request","number":7,"service":"needed models"}')
+        assert any(server.receive() or old.poll(10) for _ in range(6000))
+        header, body = old.recv_multipart()
+    assert header == b'{"kind":"error","number":7}'
+    assert b"Install" in body
+
+
+def test_a_run_of_another_release_is_refused_before_anything_is_fetched(keys, monkeypatch):
+    monkeypatch.setattr(coterie, "__version__", "0.9.0")
+    monkeypatch.setattr(channel, "_await_reply", lambda *_: None)
+    monkeypatch.setattr(channel, "probe", lambda *_: ProbeResponse(version="0.8.0"))
+    for may_rename in (False, True):
+        with pytest.raises(JoinError, match=r"uses Coterie 0\.8\.0, but the agent has 0\.9\.0"):
+            channel.check_join_key("127.0.0.1:1", keys.join_key, "ann", 1.0, may_rename)
