@@ -40,6 +40,7 @@ class PartSize:
     saved_row_values: int = 0  # kept for the backward pass, per micro-batch
     packed_params: int = 0  # those of `params` that the files hold quantized, and that stay so
     packed_bytes: int = 0
+    mixed_values: int = 0  # that autocast keeps besides `saved_values`, in units of 16 bits
 
     def cached_values(self, context_tokens: int) -> tuple[int, int]:
         """Return the values that are cached per token and per sequence.
@@ -120,6 +121,7 @@ class StageMachine:
     read_bytes_per_s: float  # of weights, which limits the speed of decoding
     latency_s: float = 0.0  # one way, to the coordinator
     link_bytes_per_s: float = float("inf")
+    gpu_bits: int = 0  # in which its GPU computes by default, or 0 on a CPU
 
 
 @dataclass(frozen=True)
@@ -133,6 +135,9 @@ class Training:
     trains_all: bool = False
     optimizer_values: float = 2.0  # per trained parameter
     bits: int | None = None
+    compute_bits: int | None = None  # on a GPU, if the job fixes them
+    always_recomputes: bool = False  # This and the next limit follow a lack of memory.
+    max_micro_tokens: int | None = None
 
 
 @dataclass(frozen=True)

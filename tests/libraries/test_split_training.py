@@ -27,6 +27,7 @@ from coterie.model_split import max_in_flight
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.recorder import RunRecorder
+from coterie.shards.causal_lm import CausalShard
 from coterie.stages.training import compression
 from coterie.training.sharded_state import trained_tensors
 from tests.deploy import test_split_models as deployed
@@ -156,6 +157,40 @@ def test_losses_in_every_phase_change_nothing_even_with_dropout(root, threads):
     result = train(root, {"stages": 3, **LORA})
     assert result.summary["kills_survived"] == len(moments)
     assert_same_run(result, undisturbed)
+
+
+def run_out_of_memory(monkeypatch, fits):
+    run_blocks = CausalShard.run_blocks
+
+    def limited(shard, hidden, positions, **options):
+        if shard.model.training and not fits(options["recomputes"], options["example_lengths"]):
+            raise torch.OutOfMemoryError("CUDA out of memory.")
+        return run_blocks(shard, hidden, positions, **options)
+
+    monkeypatch.setattr(CausalShard, "run_blocks", limited)
+
+
+def test_a_stage_that_runs_out_of_memory_repeats_the_steps_with_less(
+    root, threads, on_one_device, monkeypatch
+):
+    threads.machine = replace(SLOW, read_bytes_per_s=1e3)  # It prefers large micro-batches.
+
+    def fits(recomputes, lengths):
+        return threads.counts["step"] < 2 or (recomputes and len(lengths) == 1)
+
+    run_out_of_memory(monkeypatch, fits)
+    result = train(root, {"stages": 2})
+    assert_same_run(result, on_one_device)
+    first, *_, last = (e["text"] for e in events_of(result, "warning") if "ran out" in e["text"])
+    assert "recompute activations" in first
+    assert "micro-batches have one sample" in last
+
+
+def test_a_split_stops_if_one_example_does_not_fit(root, threads, monkeypatch):
+    run_out_of_memory(monkeypatch, lambda *_: False)
+    result = train(root, {"stages": 2})
+    assert result.exit_code != 0
+    assert "even with recomputation and one sample" in str(result.summary)
 
 
 def test_training_waits_for_memory_and_uses_agents_that_join(root, threads, on_one_device):

@@ -2,31 +2,43 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, format_size
+from coterie.machine.resources import memory_available_bytes
 from coterie.model_split import Training
 
 
-def can_train_whole(job: Job, memory_bytes: int) -> bool:
-    """Return whether a job's language model fits into this memory. No weights are read."""
+def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
+    """Return whether a job's language model fits into this memory. No weights are read.
+
+    `gpu_bits` are those in which the GPU with that memory computes by default, or 0 for a CPU.
+    """
     from coterie.data.pretrained.weights import ModelSource
     from coterie.llm.size import model_size
-    from coterie.planner.split.memory import fits_whole
+    from coterie.planner.split.memory import fits_whole, saving_bytes
     from coterie.tasks.fine_tuning import max_length
 
     spec = job.task
     assert isinstance(spec, LanguageModelSpec)
-    length = max_length(spec, job.root)
+    length, size = max_length(spec, job.root), model_size(ModelSource.of(spec, job.root), spec.lora)
     work = Training(job.batch * length, length, job.batch, trains_all=spec.lora is None)
-    return fits_whole(model_size(ModelSource.of(spec, job.root), spec.lora), work, memory_bytes)
+    work = replace(work, compute_bits=spec.compute_bits)
+    if gpu_bits and saving_bytes(size, work) > memory_available_bytes():
+        return False  # Shards are saved one tensor at a time.
+    return fits_whole(size, work, memory_bytes, gpu_bits, job.agents.num_requested != 1)
 
 
 def check_memory_limit(job: Job, limit_bytes: int | None) -> None:
     """Raise JobError if an agent would exceed its limit by loading a whole language model."""
     if limit_bytes is None or not isinstance(job.task, LanguageModelSpec):
         return
-    if not can_train_whole(job, limit_bytes):
+    from coterie.machine.precision import default_gpu_bits
+    from coterie.machine.torch_device import best_device
+
+    if not can_train_whole(job, limit_bytes, default_gpu_bits(best_device())):
         limit = format_size(limit_bytes, "GB").replace(" ", "")
         raise JobError(
             f"Every agent of this run holds all of {job.task.model}, which does not fit into "

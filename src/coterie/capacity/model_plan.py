@@ -40,7 +40,9 @@ class ModelPlan:
         cls, size: ModelSize, work: Work, machines: Sequence[StageMachine], refusal: JobError
     ) -> ModelPlan:
         """Plan for a model that cannot be split. Raise `refusal` if no machine can hold it."""
-        able = [each for each in machines if fits_whole(size, work, each.memory_bytes)]
+        able = [
+            each for each in machines if fits_whole(size, work, each.memory_bytes, each.gpu_bits)
+        ]
         if not able:
             raise refusal
         return replace(cls.of(size, work, able, 1), notes=(str(refusal),))

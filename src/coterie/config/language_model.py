@@ -126,6 +126,11 @@ class LanguageModelSpec(JobSection):
             self.columns, self.keep, self.ignore, version, version < 3, self.template_date
         )
 
+    @property
+    def compute_bits(self) -> int | None:
+        """The bits in which the model computes, unless each device chooses them."""
+        return None if self.precision == "auto" else 32 if self.precision == "float32" else 16
+
     def as_stored(self) -> LanguageModelSpec:
         """Complete a section that a run has stored. Runs before 0.8 state no version or targets."""
         version, lora = self.model_version or 1, self.lora

@@ -306,7 +306,9 @@ def _can_others_continue(run: Run, name: str) -> bool:
 def failure_text(job: Job, agents: str, raised: messages.CodeRaised) -> str:
     """Explain why a run ends after an exception on these agents, and what to do about it."""
     if raised.place == OUT_OF_MEMORY:
-        return f"Memory ran out on {agents}. {_batch_advice(job, raised.fitting_fraction)}"
+        own_advice = raised.remedy if raised.fitting_fraction is None else ""
+        advice = own_advice or _batch_advice(job, raised.fitting_fraction)
+        return f"Memory ran out on {agents}. {advice}"
     remedy = raised.remedy.rstrip(".") or "Fix the error, then resume the run"
     return f"{agents}: {raised.reason.rstrip('.')}. {remedy[0].upper()}{remedy[1:]}."
 

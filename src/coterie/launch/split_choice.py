@@ -109,4 +109,5 @@ def _fits_whole(job: Job) -> bool:
     limit_bytes = job.agents.memory
     if limit_bytes is None or _has_agents_here(job):
         limit_bytes = agent_memory_bytes(limit_bytes, _num_local(job))
-    return can_train_whole(job, limit_bytes)
+    # Asking the GPU would start its driver here. Nearly all GPUs compute in 16 bits.
+    return can_train_whole(job, limit_bytes, 16 if visible_gpus() and _has_agents_here(job) else 0)

@@ -124,7 +124,10 @@ class _Coordinator:
     def _fail(self, error: CoterieError) -> RunEnd:
         text = str(error)
         if isinstance(error, StageFailed) and error.is_out_of_memory:
-            text = f"{error.name} ran out of memory. Lower its --memory, or add an agent."
+            text = (
+                f"{error.name} ran out of memory, even with recomputation and one sample at a "
+                "time. Use shorter samples, add an agent, or lower its --memory to give it less."
+            )
         self._loop.save_snapshot()
         end = self._run.fail(text)
         if not self._loop.has_begun:

@@ -39,6 +39,17 @@ class SavedValues:
                 row_values += saved.row_values
         return Saved(token_values, row_values)
 
+    def mixed_values(self, block: nn.Module, adapted: nn.Module) -> int:
+        """Return what autocast adds for each token, in units of 16 bits.
+
+        Each trained layer keeps its own cast of its input, and trained norms keep float32 values.
+        """
+        is_full = adapted is block
+        layers = {n: each for n, each in adapted.named_modules() if isinstance(each, nn.Linear)}
+        inputs = [each.in_features for n, each in layers.items() if is_full or ".lora_A." in n]
+        num_norms = sum("Norm" in type(each).__name__ for each in block.modules())
+        return sum(inputs) - max(inputs, default=0) + is_full * num_norms * self._width
+
     def _sides(self, module: nn.Module) -> list[int]:
         """One side of each matrix is the hidden state, and the values on the other are saved."""
         shapes = [each.shape for each in {*module.parameters()} - tables(module) if each.ndim == 2]

@@ -11,11 +11,12 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
 from coterie.llm.description import text_model, wrappers_of
+from coterie.llm.fused_attention import PLAIN, attend_by_example, make_mask
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import device_of
 
 # The names of attention implementations in transformers.
-PLAIN, PACKED, PROBED = "sdpa", "coterie_packed", "coterie_probed"
+PACKED, FUSED, PROBED = "coterie_packed", "coterie_fused", "coterie_probed"
 PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
 # These are fractions of the largest logit.
@@ -25,6 +26,11 @@ TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
 def is_packed(model: nn.Module) -> bool:
     """Return whether a model accepts rows with several examples."""
     return _implementation(model) == PACKED
+
+
+def is_fused(model: nn.Module) -> bool:
+    """Return whether a model's attention chooses among the fused kernels, packed or not."""
+    return _implementation(model) in (PACKED, FUSED)
 
 
 def row_arguments(tokens_T: Tensor, lengths: Sequence[int]) -> dict[str, Any]:
@@ -48,35 +54,41 @@ def enable_packing(model: Any) -> None:
     if _implementation(model) != PLAIN or not text.is_backend_compatible():
         return
     first, second = PROBE_LENGTHS
-    tokens_T = _probe_tokens(model)
+    tokens_T = probe_tokens(model)
     with torch.no_grad():
         alone = model(**row_arguments(tokens_T[first:], [second])).logits[0].float()
     _use_probed_attention(model)
+
+    def is_same(logits: Tensor) -> bool:
+        return bool((logits - alone).abs().max() <= TOLERANCES[model.dtype] * alone.abs().max())
+
     try:
         logits, influence_T = _trace(model, tokens_T, PROBE_LENGTHS, -1)
-        error = (logits[first:] - alone).abs().max() / alone.abs().max()
-        is_exact = influence_T[:first].max() <= MAX_LEAK and error <= TOLERANCES[model.dtype]
-    except (TypeError, ValueError, RuntimeError):
-        is_exact = False
-    if is_exact:
-        use_packed_attention(model)
+        can_pack = bool(influence_T[:first].max() <= MAX_LEAK) and is_same(logits[first:])
+        can_fuse = can_pack or is_same(_trace(model, tokens_T[first:], [second], -1)[0])
+    except (TypeError, ValueError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            raise
+        can_pack = can_fuse = False
+    if can_fuse:
+        use_fused_attention(model, can_pack)
     else:
         _set_implementation(model, PLAIN)
 
 
-def use_packed_attention(model: Any) -> None:
+def use_fused_attention(model: Any, packs: bool) -> None:
     """Make a model attend within each example of a row, without testing the result."""
     import transformers
 
-    transformers.AttentionInterface.register(PACKED, _attend_by_example)
-    masks = transformers.AttentionMaskInterface
-    masks.register(PACKED, masks()[PLAIN])
-    _set_implementation(model, PACKED)
+    name = PACKED if packs else FUSED
+    transformers.AttentionInterface.register(name, attend_by_example)
+    transformers.AttentionMaskInterface.register(name, make_mask)
+    _set_implementation(model, name)
 
 
 def check_causal(model: nn.Module, name: str) -> None:
     """Raise JobError if a model cannot be trained on text, or sees the tokens that it predicts."""
-    tokens_T = _probe_tokens(model)
+    tokens_T = probe_tokens(model)
     try:
         with _training(wrappers_of(model)):  # Some ask for further inputs only in training.
             _, influence_T = _trace(model, tokens_T, [len(tokens_T)], 1)
@@ -105,7 +117,7 @@ def _use_probed_attention(model: Any) -> None:
     masks = transformers.AttentionMaskInterface
     made: list[Tensor | None] = [None]
 
-    def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
+    def record_mask(*arguments: Any, **options: Any) -> Tensor | None:
         made.append(masks()[PLAIN](*arguments, **options))
         return made[-1]
 
@@ -115,10 +127,10 @@ def _use_probed_attention(model: Any) -> None:
         has_indices = any(each.numel() > sum(PROBE_LENGTHS) for each in tensors)
         if has_indices or not any(mask is each for each in made):
             raise ValueError("The model chooses the keys that each token attends to.")
-        return _attend_by_example(*arguments, **options)
+        return attend_by_example(*arguments, **options)
 
     transformers.AttentionInterface.register(PROBED, attend)
-    masks.register(PROBED, make_mask)
+    masks.register(PROBED, record_mask)
     _set_implementation(model, PROBED)
 
 
@@ -135,30 +147,6 @@ def _training(modules: Sequence[nn.Module]) -> Iterator[None]:
             module.training = was_training
 
 
-def _attend_by_example(
-    module: nn.Module,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    attention_mask: Tensor | None,
-    **options: Any,
-) -> tuple[Tensor, None]:
-    """Run the library's attention on each example, which costs less than masking the whole row."""
-    import transformers
-
-    attend = transformers.AttentionInterface()[PLAIN]
-    lengths = options.pop("example_lengths", None)
-    if lengths is None:
-        return attend(module, query, key, value, attention_mask, **options)[0], None
-    outputs = []
-    split = (torch.split(each, list(lengths), dim=2) for each in (query, key, value))
-    for parts in zip(*split, strict=True):
-        own = slice(parts[0].shape[2])  # A mask's chunks are counted from the example's start.
-        mask = None if attention_mask is None else attention_mask[..., own, own]
-        outputs.append(attend(module, *parts, mask, **options)[0])
-    return torch.cat(outputs, dim=1), None
-
-
 def _implementation(model: nn.Module) -> object:
     # transformers has no public getter. Without this attribute, examples are not packed.
     return getattr(text_model(model).config, "_attn_implementation", None)
@@ -170,7 +158,7 @@ def _set_implementation(model: nn.Module, name: str) -> None:
     text.set_attn_implementation({"": name})
 
 
-def _probe_tokens(model: Any) -> Tensor:
+def probe_tokens(model: Any) -> Tensor:
     """Return tokens from the middle of the vocabulary, because special ones are at its ends."""
     num_tokens = len(model.get_input_embeddings().weight)
     tokens_T = torch.linspace(0.3, 0.7, sum(PROBE_LENGTHS)) * num_tokens

@@ -16,8 +16,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.config.installed import require_package
+from coterie.llm.step_memory import CPU_SLICE_VALUES, GPU_SLICE_VALUES
 
-CPU_SLICE_VALUES, GPU_SLICE_VALUES = 1 << 20, 1 << 24
 QUANTIZATION_BLOCK = 64  # the number of values that share a float32 scale
 
 _scratch = threading.local()  # reused, because page faults cost more than the conversion
@@ -99,7 +99,9 @@ class _QuantizedMatrix:
 
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
         for codes, state in self._slices:
-            yield self._dequantize(codes, state).reshape(-1, self._width).to(dtype)
+            expanding = copy.copy(state)
+            expanding.dtype = dtype if dtype.itemsize == 2 else torch.float32
+            yield self._dequantize(codes, expanding).reshape(-1, self._width).to(dtype)
 
 
 class Transposed:

@@ -11,6 +11,8 @@ from torch import Tensor
 
 from coterie.llm.frozen import FrozenWeight, StoredMatrix, Transposed, frozen_weight, slice_length
 
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
 
 @dataclass(frozen=True, eq=False)
 class ScaledCodes:
@@ -41,21 +43,23 @@ class ScaledCodes:
         """Yield consecutive groups of rows."""
         numbers = torch.arange(len(self.codes), device=self.codes.device)
         for chosen in torch.split(numbers, slice_length(self.shape[1], self.codes.device)):
-            yield self.rows(chosen).to(dtype)
+            yield self.rows(chosen, dtype if dtype.itemsize == 2 else torch.float32).to(dtype)
 
-    def rows(self, numbers: Tensor) -> Tensor:
-        """Return the float32 values of the rows with these numbers."""
+    def rows(self, numbers: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
+        """Return the values of the rows with these numbers, in 16 or 32 bits."""
         (height, width), num_columns = self.block, self.shape[1]
         # Looking up both values of a byte as one integer is several times faster.
-        table = self.table.view(torch.int64 if self.table.shape[1] == 2 else torch.int32).flatten()
+        table = self.table.to(dtype).view(_INTEGERS[self.table.shape[1] * dtype.itemsize]).flatten()
         codes = self.codes.index_select(0, numbers).flatten().int()
-        values = table.index_select(0, codes).view(torch.float32).view(-1, num_columns)
+        values = table.index_select(0, codes).view(dtype).view(-1, num_columns)
         scales = self.scales.index_select(0, numbers // height).float()
+        is_half = dtype != torch.float32
+        scales = scales * self.factor if is_half else scales  # The product is then rounded once.
         num_whole = num_columns // width
         whole, rest = values[:, : num_whole * width], values[:, num_whole * width :]
         torch.unflatten(whole, 1, (num_whole, width)).mul_(scales[:, :num_whole, None])
         rest.mul_(scales[:, -1:])
-        return values if self.factor == 1 else values.mul_(self.factor)
+        return values if is_half or self.factor == 1 else values.mul_(self.factor)
 
 
 @dataclass(frozen=True, eq=False)

@@ -85,6 +85,7 @@ def _block_size(
         adapter_params=_count([*adapted.parameters()]) - _count(parameters),
         saved_values=saved,
         saved_row_values=row_values,
+        mixed_values=saved_values.mixed_values(block, adapted),
     )
 
 

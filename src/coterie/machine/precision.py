@@ -133,3 +133,8 @@ def _pass_s(device: torch.device, dtype: torch.dtype) -> float:
         outputs = inputs @ weight.T
         _ = outputs @ weight, outputs.T @ inputs
         return max(device_time_s() - began_s, 1e-9)
+
+
+def default_gpu_bits(device: str) -> int:
+    """Return the bits that `auto` means on a GPU, or 0 for a CPU."""
+    return 0 if device == "cpu" else 8 * fastest_dtype(device).itemsize

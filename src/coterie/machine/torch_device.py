@@ -8,6 +8,7 @@ import logging
 import re
 import time
 import warnings
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import chain
@@ -240,6 +241,20 @@ def fork_random_state() -> AbstractContextManager[None]:
     if device := active_accelerator():
         return torch.random.fork_rng([device], device_type=device)
     return torch.random.fork_rng([])
+
+
+def saved_random_state() -> Callable[[], None]:
+    """Return a function that resets the generators of the CPU and the active accelerator."""
+    generators: list[Any] = [torch.default_generator]
+    if device := active_accelerator():
+        generators.append(AcceleratorGenerator(device))
+    states = [generator.get_state() for generator in generators]
+
+    def restore() -> None:
+        for generator, state in zip(generators, states, strict=True):
+            generator.set_state(state)
+
+    return restore
 
 
 def _backend(device: str) -> Any:

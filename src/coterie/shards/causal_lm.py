@@ -12,20 +12,21 @@ import gc
 import inspect
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils.checkpoint import checkpoint
 
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
-from coterie.llm.attention import is_packed, use_packed_attention
+from coterie.llm.attention import is_packed, use_fused_attention
 from coterie.llm.cache_size import cache_name, window_of
+from coterie.llm.chunked_loss import chunked_loss
+from coterie.llm.loss import autocast
 from coterie.llm.model import adapter_weights
 from coterie.llm.skeleton import empty_model
+from coterie.llm.step_memory import chunk_tokens
 from coterie.llm.tiny_copy import MAX_PARAMS
 from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
@@ -38,7 +39,7 @@ from coterie.shards.traits import traits_of
 
 __all__ = ["CausalShard", "ShardOptions", "build_shard", "stored_names"]
 
-CHUNK_LOGITS, MIN_CHUNK_TOKENS = 1 << 22, 64  # for which the loss is computed at once
+CHUNK_LOGITS, MIN_CHUNK_TOKENS = 1 << 22, 64  # for which a CPU computes the loss at once
 
 
 def stored_names(source: ModelSource, shard: Shard, all_names: Iterable[str]) -> list[str]:
@@ -60,8 +61,8 @@ def build_shard(
     if sum(math.prod(shape) for _, shape in weights.index.values()) > MAX_PARAMS:
         gc.collect()  # reference cycles keep the weights of a discarded shard alive
     model, blocks = load_shard(source, shard, weights, options)
-    if traits.can_pack:
-        use_packed_attention(base_model(model))
+    if traits.can_pack or (traits.can_fuse and (options.lora or options.trains_all)):
+        use_fused_attention(base_model(model), traits.can_pack)
     return CausalShard(model, blocks, shard, options, traits.flow)
 
 
@@ -86,7 +87,7 @@ class CausalShard:
         self._base: Any = base_model(model)
         self._arguments = inspect.signature(self._base.forward).parameters
         self._cache_name = cache_name(self._base) or "cache"
-        self._trains_ends = any(t.requires_grad for t in own_tensors(model, all_blocks, ENDS))
+        self._trained_ends = [t for t in own_tensors(model, all_blocks, ENDS) if t.requires_grad]
         embeddings = model.get_input_embeddings().weight
         self._vocabulary_size = len(embeddings)
         self._like = torch.empty(0, dtype=embeddings.dtype, device=self.device)
@@ -157,11 +158,13 @@ class CausalShard:
     def summed_loss(self, hidden: Tensor, positions_L: Tensor, labels_L: Tensor) -> Tensor:
         """Return the summed cross-entropy at some positions, with few logits in memory at once."""
         size = max(MIN_CHUNK_TOKENS, CHUNK_LOGITS // self._vocabulary_size)
+        if self.device.type != "cpu":
+            size = chunk_tokens(
+                self._vocabulary_size, self.dtype.itemsize, bool(self._trained_ends)
+            )
         selected = hidden[:, positions_L.to(hidden.device)].to(self.device)
-        if len(labels_L) <= size:
-            return self._loss(selected, labels_L)
-        chunks = zip(torch.split(selected, size, 1), torch.split(labels_L, size), strict=True)
-        return torch.stack([self._loss_without_logits(*chunk) for chunk in chunks]).sum()
+        labels_L = labels_L.to(self.device)
+        return chunked_loss(self.logits, selected, labels_L, self._trained_ends, size)
 
     def trained_parameters(self) -> dict[str, nn.Parameter]:
         """Return the shard's trainable parameters under their names in the whole model."""
@@ -200,23 +203,6 @@ class CausalShard:
         part.blocks = self.blocks[start - self.shard.start : stop - self.shard.start]
         return part
 
-    def _loss(self, hidden: Tensor, labels_L: Tensor) -> Tensor:
-        logits = self.logits(hidden).squeeze(0).float()
-        return F.cross_entropy(logits, labels_L.to(self.device), reduction="sum")
-
-    def _loss_without_logits(self, hidden: Tensor, labels_L: Tensor) -> Any:
-        """Return a loss whose graph does not keep the logits."""
-        if self._trains_ends and torch.is_grad_enabled():
-            return checkpoint(
-                self._loss, hidden, labels_L, use_reentrant=False, preserve_rng_state=False
-            )
-        loss = self._loss(hidden, labels_L)
-        if not loss.requires_grad:
-            return loss
-        # Computing the gradient now saves a second forward pass through the frozen head.
-        (gradient,) = torch.autograd.grad(loss, hidden)
-        return loss.detach() + ((hidden - hidden.detach()) * gradient).sum()
-
     def _mask(self, num_tokens: int) -> Tensor:
         return torch.ones(1, num_tokens, dtype=torch.long, device=self.device)
 
@@ -233,8 +219,7 @@ class CausalShard:
             arguments["output_router_logits"] = False
 
         def forward() -> Any:
-            is_mixed = self.dtype != torch.float32
-            with torch.autocast(self.device.type, self.dtype) if is_mixed else nullcontext():
+            with autocast(self.device, self.dtype):
                 return self._base(**arguments, return_dict=True)
 
         return forward

@@ -9,6 +9,7 @@ import torch
 from coterie.machine.device_speed import measure_speed
 from coterie.machine.identity import machine_id
 from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.precision import default_gpu_bits
 from coterie.machine.resources import granted_cores, memory_group_id
 from coterie.machine.torch_device import (
     device_free_bytes,
@@ -44,6 +45,7 @@ class AgentService:
         """Respond with an `AgentReport`."""
         device, duty = self._context.device, self._context.duty.fraction
         flops_per_s, read_bytes_per_s = measure_speed(device)
+        gpu_bits = default_gpu_bits(device)
         release_freed_memory()
         empty_cache()
         group = memory_group_id() if device == "cpu" else 0
@@ -55,5 +57,6 @@ class AgentService:
             free_bytes=device_free_bytes(device),
             flops_per_s=duty * flops_per_s,
             read_bytes_per_s=duty * read_bytes_per_s,
+            gpu_bits=gpu_bits,
         )
         return Message(asdict(report))

@@ -23,6 +23,7 @@ class AgentReport:
     read_bytes_per_s: float
     latency_s: float = 0.0
     link_bytes_per_s: float = float("inf")
+    gpu_bits: int = 0  # in which its GPU computes by default
 
 
 def describe_machine(
@@ -47,4 +48,5 @@ def describe_machine(
         read_bytes_per_s=fmean(each.read_bytes_per_s for each in equal),
         latency_s=own.latency_s,
         link_bytes_per_s=own.link_bytes_per_s,
+        gpu_bits=own.gpu_bits,
     )

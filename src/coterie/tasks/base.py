@@ -81,6 +81,14 @@ class AccumulatingTask(IndexedTask, Protocol):
 
 
 @runtime_checkable
+class ShrinkingTask(AccumulatingTask, Protocol):
+    """A task that can compute the same loss with less memory."""
+
+    def use_less_memory(self) -> bool:
+        """Prepare to repeat a batch that ran out of memory, or return False if nothing helps."""
+
+
+@runtime_checkable
 class DivisibleTask(IndexedTask, Protocol):
     """A task whose test batches can be evaluated on different agents."""
 

@@ -6,7 +6,7 @@ import hashlib
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, ClassVar
@@ -20,6 +20,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config
+from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
 from coterie.llm.attention import check_causal, enable_packing
 from coterie.llm.chat_examples import ChatExamples, Example, image_files, load_job_examples
@@ -34,9 +35,15 @@ from coterie.llm.model import (
     load_base_tokenizer,
 )
 from coterie.llm.packing import count_labels
+from coterie.llm.row_limiter import RowLimiter
+from coterie.llm.size import model_size
+from coterie.llm.step_memory import MAX_EXAMPLE_TOKENS, RowLimits, choose_row_limits
+from coterie.machine.memory_limit import own_limit_bytes, share_bytes
+from coterie.machine.out_of_memory import with_less_memory
 from coterie.machine.precision import dtype_name, is_slow, training_dtype
-from coterie.machine.torch_device import best_device
-from coterie.machine.torch_modules import eval_mode
+from coterie.machine.torch_device import best_device, device_free_bytes, used_bytes
+from coterie.machine.torch_modules import device_of, eval_mode
+from coterie.model_split import Training
 from coterie.runs.signature import InputTensor, Signature
 from coterie.tasks.datasets.samples import read_samples
 from coterie.tasks.hooks import Progress, TrainingHooks
@@ -61,6 +68,7 @@ class LanguageModel:
 
     def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
         self.name, self.spec, self.root = name, spec, root
+        self.limiter = RowLimiter()
         data = load_data(", ".join(listed(spec.train)), self._read)
         self.train, self._validation = data.datasets
         self._summary, self._notes = data.summary, data.notes
@@ -151,7 +159,23 @@ class LanguageModel:
         return (loss / num_labels for loss in self._summed_losses(model, batch.data))
 
     def _summed_losses(self, model: nn.Module, examples: Sequence[Example]) -> Iterator[Tensor]:
-        return summed_losses(model, examples, self.dtype, self._vision)
+        if self.limiter.limits is None and (device := device_of(model)).type != "cpu":
+            self.limiter.limits = self._planned_limits(device.type)
+        return summed_losses(model, examples, self.dtype, self._vision, self.limiter)
+
+    def _planned_limits(self, device: str) -> RowLimits:
+        """Choose micro-batches for this agent's part of a GPU, as the planner has assumed."""
+        spec, gpu_bits = self.spec, 8 * self.dtype.itemsize
+        size = model_size(ModelSource.of(spec, self.root), spec.lora)
+        work = Training(MAX_EXAMPLE_TOKENS, spec.max_length, 1, trains_all=spec.lora is None)
+        total_bytes = device_free_bytes(device) + used_bytes(device)
+        room_bytes = share_bytes(own_limit_bytes(), total_bytes, 1)
+        encoder_bytes = size.encoder_params * (4 if work.trains_all else self.dtype.itemsize)
+        return choose_row_limits(size, work, gpu_bits, room_bytes - encoder_bytes)
+
+    def use_less_memory(self) -> bool:
+        """Recompute activations or shrink the micro-batches, after one has run out of memory."""
+        return self.limiter.reduce()
 
     @cached_property
     def _vision(self) -> Vision | None:
@@ -178,8 +202,13 @@ class LanguageModel:
         num = len(self._validation)
         for start, stop in pairwise(bounds or (*range(0, num, VALIDATION_BATCH_SIZE), num)):
             examples = read_samples(self._validation, range(start, stop))
-            loss_sum = math.fsum(map(float, self._summed_losses(model, examples)))
+            loss_sum = with_less_memory(
+                partial(self._loss_sum, model, examples), self.limiter.reduce
+            )
             yield stop - start, (loss_sum, count_labels(examples))
+
+    def _loss_sum(self, model: nn.Module, examples: Sequence[Example]) -> float:
+        return math.fsum(torch.stack([*self._summed_losses(model, examples)]).tolist())
 
     def combine_scores(self, outputs: Iterable[Any]) -> dict[str, float]:
         """Compute the mean loss from the outputs of `score_batches`."""
@@ -194,14 +223,15 @@ class LanguageModel:
         return _Clipping(trained, self.spec.max_grad_norm)
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
-        """Return the warnings about the data and the precision."""
+        """Return the warnings about the data, the memory and the precision."""
+        notes = (*self._notes, *self.limiter.warnings)
         if not is_slow(torch.device(best_device()), self.dtype):
-            return self._notes
+            return notes
         slow = (
             f"`task.precision` is {dtype_name(self.dtype)}, in which this device trains many times "
             "more slowly than in float32. Set it to `auto`."
         )
-        return (*self._notes, slow)
+        return (*notes, slow)
 
 
 @dataclass(frozen=True)

@@ -18,14 +18,21 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
+from coterie.machine.out_of_memory import with_less_memory
 from coterie.machine.precision import slow_dtype, slow_dtype_warning
-from coterie.machine.torch_device import device_for, fork_random_state
+from coterie.machine.torch_device import (
+    device_for,
+    device_free_bytes,
+    fork_random_state,
+    saved_random_state,
+)
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
     AccumulatingTask,
     IndexedTask,
     MultiSourceTask,
     RemarkingTask,
+    ShrinkingTask,
     as_weighted,
 )
 from coterie.tasks.collecting import collector_of, score_model
@@ -35,6 +42,7 @@ from coterie.tasks.datasets.samples import to_device
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.hooks import NoLoss, Progress, TrainingHooks, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.training.batch_parts import BatchParts
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.loss_scale import LossScale
 from coterie.training.optimizer_state import (
@@ -57,10 +65,13 @@ from coterie.training.sample_order import (
     shuffle_fingerprint,
 )
 from coterie.training.serialization import check_weights, copy_to_cpu
+from coterie.training.shared_frozen import SharedFrozen, is_shareable, share_frozen
 from coterie.training.user_loop import CountRound, UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
 from coterie.types import Batch, Layout
+
+TRIAL_COPIES = 8  # of the trained weights, for a trial's gradients, state and activations
 
 
 @dataclass(frozen=True)
@@ -79,16 +90,19 @@ class LearnerSetup:
     data_fingerprint: DataFingerprint | None = None  # for agents to compare
     count_round: CountRound | None = None  # set if a framework counts the steps on every agent
     stable_shares: bool = False  # whether the user's loop needs the same rows of every batch
+    is_alone: bool = False  # whether the run can have no other agents
 
 
 class ModelLearner:
     """A model that is trained with its own torch optimizer."""
 
-    def __init__(self, setup: LearnerSetup) -> None:
+    def __init__(self, setup: LearnerSetup, frozen_of: nn.Module | None = None) -> None:
         own_loop = setup.user_loop
         with initial_seed(setup.seed):  # every agent starts from the same weights
             model = own_loop.model if own_loop else setup.task.build()
             setup = replace(setup, device=device_for(model, setup.device))
+            if frozen_of is not None:
+                share_frozen(model, frozen_of)
             self.model = model.to(setup.device)
         self.setup, self.task = setup, setup.task
         self.progress = Progress(batch=setup.batch, until=setup.until)
@@ -108,6 +122,7 @@ class ModelLearner:
         self.edits_gradients = False  # whether that loop changes gradients after the backward pass
         self._weighted_task = as_weighted(setup.task)
         self.accumulating_task = setup.task if isinstance(setup.task, AccumulatingTask) else None
+        self.batch_parts = BatchParts(setup.task, self.model)
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self._loss_scale = LossScale()
@@ -195,6 +210,8 @@ class ModelLearner:
     @property
     def can_stream(self) -> bool:
         """Whether parts of a gradient can be sent before the backward pass has ended."""
+        if self.batch_parts.max_samples is not None:
+            return False
         if self.setup.user_loop is None:
             # A batch's weight is known only after the pass, too late for streaming.
             return self._weighted_task is None or not self._weighted_task.is_weighted
@@ -359,8 +376,26 @@ class ModelLearner:
             self.batch_weight = self._weighted_task.weight(self.model, batch)
             if not self.batch_weight:  # the batch has no targets
                 return 0.0
+        # Only a task that repeats the same micro-batches can also repeat their dropout.
+        restore = saved_random_state() if self.accumulating_task is not None else None
+        return with_less_memory(
+            lambda: self._task_gradient(batch), lambda: self._use_less_memory(batch, restore)
+        )
+
+    def _use_less_memory(self, batch: Batch, restore_draws: Callable[[], None] | None) -> bool:
+        """Discard a pass that ran out of memory, and return whether another one may fit."""
+        self.optimizer.zero_grad()
+        if restore_draws is not None:
+            restore_draws()
+        if isinstance(self.task, ShrinkingTask):
+            return self.task.use_less_memory()
+        return self.batch_parts.reduce(batch)
+
+    def _task_gradient(self, batch: Batch) -> float:
         if self.accumulating_task is not None:
             return self._accumulate_gradient(self.accumulating_task, batch)
+        if self.batch_parts.max_samples is not None:
+            return sum(map(self._backward, self.batch_parts.partial_losses(batch)))
         loss = self.task.loss(self.model, batch)
         self.batch_weight = mean_weight(loss, self.batch_weight)
         loss = self.keras_parts.total_loss(loss)
@@ -455,12 +490,25 @@ class ModelLearner:
     def scratch_copy(self) -> ModelLearner:
         """Create a fresh learner for profiling, without changing this one or the random state."""
         with fork_random_state():
-            return ModelLearner(replace(self.setup, user_loop=None))
+            return _ScratchLearner(self)
+
+    @property
+    def allows_trials(self) -> bool:
+        """Whether steps of a copy are worth the memory that they would take on a GPU.
+
+        A single agent has no shares to plan, and a trial could need more than its real steps.
+        """
+        if torch.device(self.setup.device).type in ("cpu", "meta"):
+            return True
+        parameters = (each for each in self.model.parameters() if not is_shareable(each))
+        trial_bytes = TRIAL_COPIES * sum(each.nbytes for each in parameters)
+        return not self.setup.is_alone and trial_bytes <= device_free_bytes(self.setup.device)
 
     def warm_up(self, indices: Sequence[int]) -> None:
         """Step a copy, which loads modules and kernels that no measurement should include."""
         # A language model has run while it was checked, and a slow type would delay its warning.
-        if not isinstance(self.task, LanguageModel) and slow_dtype(self.model) is None:
+        is_cold = not isinstance(self.task, LanguageModel) and self.allows_trials
+        if is_cold and slow_dtype(self.model) is None:
             self.scratch_copy().step(indices)
 
     def weights(self) -> dict[str, Tensor]:
@@ -499,6 +547,20 @@ class ModelLearner:
             self.collector.restore(private["collected"])
 
 
+class _ScratchLearner(ModelLearner):
+    """A learner for trials, which uses the memory of the original's frozen weights."""
+
+    def __init__(self, original: ModelLearner) -> None:
+        super().__init__(replace(original.setup, user_loop=None), frozen_of=original.model)
+        self._frozen = SharedFrozen(self.model, original.model)
+
+    def step(self, *args: Any, **options: Any) -> float:
+        return self._frozen.run(functools.partial(super().step, *args, **options))
+
+    def backward(self, indices: Sequence[int]) -> float:
+        return self._frozen.run(functools.partial(super().backward, indices))
+
+
 def finite_value(loss: Tensor, step: int) -> float:
     """Return a loss as a float, or raise NonFiniteError if it is NaN or infinite.
 
@@ -530,7 +592,7 @@ class Remarks:
         task, collector = self._learner.task, self._learner.collector
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
-        texts.append(self._precision_warning)
+        texts += [*self._learner.batch_parts.warnings, self._precision_warning]
         new_texts = [text for text in texts if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

@@ -70,6 +70,8 @@ def probe_steps(
     shapes, and batches that do not fit are not tried. Slow models are timed less often and on
     smaller batches, and the timing stops once `is_awaited` says that other agents are waiting.
     """
+    if not learner.allows_trials:
+        return (yield from _guess_profile(learner, probe))
     trial, large = _Trial(learner, probe, effort, is_awaited), max(probe.batch_sizes)
     if learner.accumulating_task is None:
         check_s = yield from trial.warm_up()
@@ -98,6 +100,36 @@ def probe_steps(
         frozen_digest=describe_frozen(learner).digest,
         frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+def _guess_profile(
+    learner: ModelLearner, probe: ProbeSteps
+) -> effects.EffectGenerator[StepProfile]:
+    """Estimate steps from the model's size, without a copy. Real steps soon correct the times."""
+    check_s = yield from _time_products(learner.setup.device)
+    sample_s = max(MIN_STEP_S, _counted_sample_s(learner, check_s))
+    estimate, warning, large = (0.0, 0.0), "", max(probe.batch_sizes)
+    if not learner.setup.is_alone:  # Otherwise no other agent could take any samples.
+        estimate = _held_bytes(learner), 0.0
+        if learner.accumulating_task is None:
+            found, warning = yield effects.Compute(lambda: _estimate_by_shapes(learner, large), ())
+            estimate = found or estimate
+    return StepProfile(
+        timings=tuple((size, size * sample_s) for size in probe.batch_sizes),
+        fixed_bytes=int(estimate[0]),
+        bytes_per_sample=estimate[1],
+        warning=warning,
+        frozen_digest=describe_frozen(learner).digest,
+        frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
+    )
+
+
+def _counted_sample_s(learner: ModelLearner, check_s: float) -> float:
+    """Return the time of a sample's multiplications, at the speed of `_time_products`."""
+    # A weight is multiplied in both passes, and once more for its own gradient.
+    per_token = sum(p.numel() * (2 + p.requires_grad) for p in learner.model.parameters())
+    multiplication_s = check_s / (NUM_CHECK_PRODUCTS * CHECK_WIDTH**3)
+    return fmean(learner.sample_costs or [1]) * per_token * multiplication_s
 
 
 class _Trial:
@@ -135,10 +167,7 @@ class _Trial:
             return None
         if learner.setup.device != "cpu" or task.dtype != torch.float32:
             return None
-        # A weight is multiplied in both passes, and once more for its own gradient.
-        per_token = sum(p.numel() * (2 + p.requires_grad) for p in learner.model.parameters())
-        multiplication_s = check_s / (NUM_CHECK_PRODUCTS * CHECK_WIDTH**3)
-        sample_s = fmean(task.sample_costs) * per_token * multiplication_s
+        sample_s = _counted_sample_s(learner, check_s)
         if sample_s <= self._effort.max_sample_s:
             return None
         return StepTimes(timings=((1, sample_s),), saved_bytes={1: 0}, chain=(), check_s=check_s)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
+from coterie.machine.out_of_memory import SampleTooLarge
 from coterie.machine.torch_device import empty_cache, free_bytes, is_out_of_memory
 from coterie.tasks.building.references import remedy_for
 from coterie.tracebacks import describe_error, root_of, traceback_of
@@ -38,7 +39,7 @@ def describe_raised(error: Exception) -> CodeRaised:
     remedy = "then resume" if isinstance(error, UserCodeError) else remedy_for(raised)
     return CodeRaised(
         reason=quoted(error if isinstance(error, UserCodeError) else raised)[:MAX_REASON_CHARS],
-        remedy=remedy,
+        remedy=str(error) if isinstance(error, SampleTooLarge) else remedy,
         traceback=traceback_of(raised)[-MAX_TRACEBACK_CHARS:],
         place=OUT_OF_MEMORY if is_out_of_memory(raised) else _place_of(raised),
         is_certain_elsewhere=is_certain,
@@ -61,7 +62,7 @@ def with_fitting_batch(
     message: CodeRaised, error: Exception, learner: ModelLearner, batch: int
 ) -> CodeRaised:
     """Add the fraction of the batch that would fit, if a step ran out of memory."""
-    if message.place != OUT_OF_MEMORY or not batch:
+    if message.place != OUT_OF_MEMORY or not batch or isinstance(error, SampleTooLarge):
         return message
     traceback.clear_frames(_raised_by(error).__traceback__)  # their variables hold the memory
     gc.collect()

@@ -130,6 +130,7 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     from coterie.machine.device_speed import measure_speed
     from coterie.machine.devices import visible_gpus
     from coterie.machine.memory_limit import agent_memory_bytes, parse_size
+    from coterie.machine.precision import default_gpu_bits
     from coterie.machine.resources import granted_cores
     from coterie.machine.torch_device import best_device
     from coterie.model_split import StageMachine
@@ -144,4 +145,6 @@ def _local_machines(options: ModelPlanOptions) -> list[StageMachine]:
     # Stages take turns when they generate, so each has at least one core to itself.
     speeds = share * flops_per_s, max(share, min(1.0, 1 / granted_cores())) * read_bytes_per_s
     names = (f"agent-{number}" for number in range(num_agents))
-    return [StageMachine(name, memory_bytes, PROCESS_BYTES, *speeds) for name in names]
+    gpu_bits = default_gpu_bits(best_device())
+    base_bytes = 0 if gpu_bits else PROCESS_BYTES
+    return [StageMachine(n, memory_bytes, base_bytes, *speeds, gpu_bits=gpu_bits) for n in names]

@@ -6,95 +6,36 @@ from `start` up to `stop` at `[start, stop]`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-
 import numpy as np
-from numpy.typing import NDArray
 
+from coterie.llm.step_memory import (
+    SAFETY_FACTOR,
+    WEIGHT_BYTES,
+    Matrix,
+    Shards,
+    StageMode,
+    chunk_tokens,
+    gpu_training_bytes,
+    weight_bytes,
+)
 from coterie.model_split import Generation, ModelSize, Training
 
-Matrix = NDArray[np.float64]
+__all__ = ["SAFETY_FACTOR", "WEIGHT_BYTES", "Matrix", "Shards", "StageMode"]
+
 Work = Training | Generation
 
-VALUE_BYTES = 4  # Stages compute in float32.
-WEIGHT_BYTES = {32: 4.0, 16: 2.0, 8: 1.0625, 4: 0.5625}  # with the scales of quantised weights
+VALUE_BYTES = 4  # Stages on a CPU compute in float32.
 PROCESS_BYTES = 450_000_000  # after importing torch and transformers
 RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
 LOSS_TOKENS = 64  # whose logits exist at once
 PACKED_INPUTS = 512  # The CPU kernel for generation in 16 bits pads rows to a multiple of this.
-SAFETY_FACTOR = 1.04
-
-
-@dataclass(frozen=True)
-class Shards:
-    """All shards of a model, either with its ends or without them."""
-
-    size: ModelSize
-    has_ends: bool
-
-    def total(self, field: str, ends_factor: float = 1.0) -> Matrix:
-        """Sum a field of `PartSize` over each shard."""
-        ends = self.has_ends * ends_factor * float(getattr(self.size.ends, field))
-        return self.summed([getattr(block, field) for block in self.size.blocks]) + ends
-
-    def summed(self, by_block: Sequence[float]) -> Matrix:
-        """Sum a value over the blocks of each shard."""
-        sums = np.cumsum([0.0, *by_block])
-        return np.asarray(np.maximum(0.0, sums[None, :] - sums[:, None]))
-
-    def largest(self, field: str) -> float:
-        """Return the largest value of a field of `PartSize` that a shard can contain."""
-        parts = (*self.size.blocks, self.size.ends) if self.has_ends else self.size.blocks
-        return max(float(getattr(part, field)) for part in parts)
-
-    @property
-    def largest_tensor(self) -> Matrix:
-        """The number of values in the largest parameter of each shard."""
-        sizes = [0.0, *(block.largest_params for block in self.size.blocks)]
-        held_SS = np.maximum.accumulate(np.where(self.num_blocks > 0, sizes, 0.0), axis=1)
-        return np.asarray(np.maximum(held_SS, self.has_ends * self.size.ends.largest_params))
-
-    @property
-    def num_blocks(self) -> Matrix:
-        """The number of blocks in each shard, which is negative below the diagonal."""
-        edges = np.arange(len(self.size.blocks) + 1.0)
-        return edges[None, :] - edges[:, None]
-
-    @property
-    def is_valid(self) -> NDArray[np.bool_]:
-        """Whether each shard holds something, and begins and ends at a valid cut."""
-        is_cut = np.isin(np.arange(len(self.size.blocks) + 1), [*self.size.cuts])
-        return (self.num_blocks >= (0 if self.has_ends else 1)) & is_cut[:, None] & is_cut[None, :]
-
-    @property
-    def extra_values(self) -> Matrix:
-        """The values per token that each shard receives and sends besides one of `hidden_size`."""
-        cuts, width = self.size.cuts, self.size.hidden_size
-        extra = np.array([cuts.get(n, width) - width for n in range(len(self.size.blocks) + 1)])
-        embedded = self.has_ends * extra[0]
-        return np.asarray(np.maximum(0.0, extra[:, None] + extra[None, :] + embedded))
-
-
-@dataclass(frozen=True)
-class StageMode:
-    """How a stage stores its weights and activations."""
-
-    bits: int
-    recomputes: bool = False
-    num_tokens: int = 0  # in a micro-batch
-    num_in_flight: int = 1
-
-
-def weight_bytes(shards: Shards, bits: int) -> Matrix:
-    """Return the size of the weights. Embeddings and the head are not quantised."""
-    ends_factor = WEIGHT_BYTES[max(bits, 16)] / WEIGHT_BYTES[bits]
-    others_SS = shards.total("params", ends_factor) - shards.total("packed_params", ends_factor)
-    return WEIGHT_BYTES[bits] * others_SS + shards.total("packed_bytes")
+NUM_EXCHANGED_VECTORS = 2  # that an agent with peers keeps on its GPU
 
 
 def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
     """Return the peak memory that a stage needs in addition to its idle process."""
+    if mode.gpu_bits and isinstance(work, Training):
+        return gpu_training_bytes(shards, work, mode)
     held_SS = RUNTIME_BYTES + weight_bytes(shards, mode.bits)
     if isinstance(work, Training):
         values_SS = _state_values(shards, work) + _activation_values(shards, mode)
@@ -102,7 +43,7 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
         cached = (block.cached_values(work.context_tokens) for block in shards.size.blocks)
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
         values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
-        held_SS += _padding_bytes(shards, mode.bits)
+        held_SS += 0.0 if mode.gpu_bits else _padding_bytes(shards, mode.bits)
     running_SS = held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
     return np.asarray(np.maximum(running_SS, _loading_bytes(shards, mode.bits)))
 
@@ -145,17 +86,48 @@ def _activation_values(shards: Shards, mode: StageMode) -> Matrix:
     return mode.num_tokens * (kept_SS + block_values / 2) + rows_SS + logits
 
 
-def fits_whole(size: ModelSize, work: Work, memory_bytes: int) -> bool:
-    """Return whether an agent can load the whole model with `from_pretrained` and use it.
+def computed_bits(work: Work, gpu_bits: int) -> int:
+    """Return the bits in which a GPU computes some work, given its default. A CPU has 0."""
+    return gpu_bits and ((isinstance(work, Training) and work.compute_bits) or gpu_bits)
 
-    Loading maps the model's files beside its float32 weights. Training all weights also keeps a
-    copy for synchronisation, and one of the whole state while it is saved.
-    """
+
+def fits_whole(
+    size: ModelSize, work: Work, memory_bytes: int, gpu_bits: int = 0, has_peers: bool = False
+) -> bool:
+    """Return whether an agent can load the whole model with `from_pretrained` and use it."""
+    if gpu_bits := computed_bits(work, gpu_bits):
+        needed_bytes = _whole_gpu_bytes(size, work, gpu_bits, has_peers)
+    else:
+        needed_bytes = _whole_cpu_bytes(size, work)
+    return bool(SAFETY_FACTOR * needed_bytes <= memory_bytes)
+
+
+def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:
+    """Loading maps the model's files beside its float32 weights."""
     mode, extra_bytes = StageMode(32), size.file_bytes
     if isinstance(work, Training):
         mode = StageMode(32, True, work.longest_tokens)
         if work.trains_all:
-            extra_bytes = VALUE_BYTES * size.params * (3 + work.optimizer_values)
+            extra_bytes = VALUE_BYTES * size.params + saving_bytes(size, work)
+        num_logits = min(work.longest_tokens, chunk_tokens(size.vocabulary_size, VALUE_BYTES, True))
+        extra_bytes += 3 * VALUE_BYTES * max(0, num_logits - LOSS_TOKENS) * size.vocabulary_size
     extra_bytes += VALUE_BYTES * size.encoder_params
-    needed_bytes = PROCESS_BYTES + stage_bytes(Shards(size, True), work, mode)[0, -1] + extra_bytes
-    return bool(SAFETY_FACTOR * needed_bytes <= memory_bytes)
+    return float(PROCESS_BYTES + stage_bytes(Shards(size, True), work, mode)[0, -1] + extra_bytes)
+
+
+def _whole_gpu_bytes(size: ModelSize, work: Work, gpu_bits: int, has_peers: bool) -> float:
+    shards, bits = Shards(size, True), gpu_bits
+    if isinstance(work, Generation):
+        needed_bytes = stage_bytes(shards, work, StageMode(gpu_bits, gpu_bits=gpu_bits))[0, -1]
+        return float(needed_bytes + size.encoder_params * bits / 8)
+    bits = 32 if work.trains_all else gpu_bits
+    mode = StageMode(bits, True, work.longest_tokens, gpu_bits=gpu_bits)
+    trained = shards.total("params" if work.trains_all else "adapter_params")[0, -1]
+    extra_bytes = has_peers * NUM_EXCHANGED_VECTORS * VALUE_BYTES * trained
+    extra_bytes += size.encoder_params * bits / 8
+    return float(gpu_training_bytes(shards, work, mode)[0, -1] + extra_bytes)
+
+
+def saving_bytes(size: ModelSize, work: Training) -> float:
+    """Return the main memory for the copy of a whole model's state, from which it is saved."""
+    return work.trains_all * VALUE_BYTES * size.params * (2 + work.optimizer_values)

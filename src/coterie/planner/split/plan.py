@@ -11,6 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from coterie.errors import JobError
+from coterie.llm.step_memory import choose_row_limits
 from coterie.model_split import (
     Generation,
     ModelSize,
@@ -20,6 +21,7 @@ from coterie.model_split import (
     max_in_flight,
 )
 from coterie.planner.split.caches import with_caches
+from coterie.planner.split.less_memory import obeys_limits
 from coterie.planner.split.memory import (
     PROCESS_BYTES,
     SAFETY_FACTOR,
@@ -27,6 +29,7 @@ from coterie.planner.split.memory import (
     Matrix,
     Shards,
     Work,
+    computed_bits,
 )
 from coterie.planner.split.reasons import (
     describe_groups,
@@ -87,7 +90,11 @@ def plan_split(
         fits = all(
             stage.peak_bytes <= memory_bytes.get(stage.agent, 0) for stage in previous.stages
         )
-        if fits and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s:
+        if (
+            fits
+            and obeys_limits(previous, work)
+            and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s
+        ):
             return previous
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
     reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
@@ -172,6 +179,18 @@ def _fitting_length(
     return LENGTH_STEP_TOKENS * bisect.bisect_left(lengths, True, key=lambda n: not fits(n))
 
 
+def _micro_sizes(size: ModelSize, work: Training, machines: Sequence[StageMachine]) -> list[int]:
+    """Return the numbers of tokens in a micro-batch that are worth comparing."""
+    sizes: Sequence[int] = (0, *MICRO_TOKENS)
+    if len(machines) == 1 and (gpu_bits := computed_bits(work, machines[0].gpu_bits)):
+        # An agent that holds the whole model chooses by this rule too.
+        room_bytes = machines[0].memory_bytes - machines[0].base_bytes
+        sizes = [choose_row_limits(size, work, gpu_bits, room_bytes).max_tokens]
+    mean_tokens = math.ceil(work.step_tokens / work.num_examples)
+    most_tokens = min(work.step_tokens, work.max_micro_tokens or work.step_tokens)
+    return sorted({min(max(n, mean_tokens), most_tokens) for n in sizes})
+
+
 def _layouts(
     machines: Sequence[StageMachine], num_stages: int, num_replicas: int, order: Sequence[str]
 ) -> Iterator[Layout]:
@@ -209,8 +228,7 @@ class _Search:
         sizes = [1]
         if isinstance(work, Training):
             max_replicas = min(max_replicas, work.num_examples)
-            mean_tokens = math.ceil(work.step_tokens / work.num_examples)
-            sizes = sorted({min(max(n, mean_tokens), work.step_tokens) for n in (0, *MICRO_TOKENS)})
+            sizes = _micro_sizes(self._size, work, machines)
         layouts = dict.fromkeys(
             layout
             for length in ([num_stages] if num_stages else range(1, num_machines + 1))

@@ -11,12 +11,12 @@ import numpy as np
 from coterie.model_split import Generation, ModelSize, PlannedStage, Shard, StageMachine
 from coterie.planner.split.memory import (
     SAFETY_FACTOR,
-    VALUE_BYTES,
     WEIGHT_BYTES,
     Matrix,
     Shards,
     StageMode,
     Work,
+    computed_bits,
     stage_bytes,
 )
 
@@ -38,7 +38,7 @@ class StageCosts:
         cls, machine: StageMachine, shards: Shards, work: Work, num_tokens: int, num_in_flight: int
     ) -> StageCosts:
         """Compute the costs of a micro-batch with `num_tokens`, or of one generated token."""
-        modes = _modes(shards.size, work, num_tokens, num_in_flight)
+        modes = _modes(shards.size, work, num_tokens, num_in_flight, machine.gpu_bits)
         peaks = machine.base_bytes + np.stack([stage_bytes(shards, work, mode) for mode in modes])
         seconds = np.stack([_seconds(machine, shards, work, mode, num_tokens) for mode in modes])
         fits = shards.is_valid & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
@@ -56,16 +56,19 @@ class StageCosts:
         return PlannedStage(self.machine.name, shard, mode.bits, mode.recomputes, int(peak_bytes))
 
 
-def _modes(size: ModelSize, work: Work, num_tokens: int, num_in_flight: int) -> list[StageMode]:
-    exact_bits = 16 if size.stored_bits <= 16 else 32
+def _modes(
+    size: ModelSize, work: Work, num_tokens: int, num_in_flight: int, gpu_bits: int
+) -> list[StageMode]:
+    exact_bits, gpu_bits = 16 if size.stored_bits <= 16 else 32, computed_bits(work, gpu_bits)
     if isinstance(work, Generation):
-        return [StageMode(work.bits or exact_bits)]
-    choices = [32] if work.trains_all else [work.bits] if work.bits else sorted({exact_bits, 32})
+        return [StageMode(work.bits or exact_bits, gpu_bits=gpu_bits)]
+    usual = [16] if gpu_bits == 16 else sorted({exact_bits, 32})
+    choices = [32] if work.trains_all else [work.bits] if work.bits else usual
     most_tokens = max(num_tokens, work.longest_tokens)
     return [
-        StageMode(bits, recomputes, most_tokens, num_in_flight)
+        StageMode(bits, recomputes, most_tokens, num_in_flight, gpu_bits)
         for bits in choices
-        for recomputes in (False, True)
+        for recomputes in ([True] if work.always_recomputes else [False, True])
     ]
 
 
@@ -80,7 +83,8 @@ def _seconds(
         return np.asarray(shards.total("active_params") * each_s / EFFICIENCY)
     num_passes = 2 + work.trains_all + mode.recomputes
     flops_SS = 2 * num_tokens * shards.total("active_params", work.label_fraction)
-    traffic_bytes = VALUE_BYTES if mode.bits == 32 else CONVERSION_BYTES
+    is_exact = mode.bits >= (mode.gpu_bits or 32)
+    traffic_bytes = WEIGHT_BYTES[mode.bits] if is_exact else CONVERSION_BYTES
     each_SS = (1 - packed_SS) * traffic_bytes + packed_SS * CONVERSION_BYTES
     traffic_SS = each_SS * shards.total("params")
     compute_s = flops_SS / (EFFICIENCY * machine.flops_per_s)

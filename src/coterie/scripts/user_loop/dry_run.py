@@ -6,7 +6,6 @@ dummy loss. Timings of the real loop soon replace these measurements.
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -26,6 +25,7 @@ from coterie.scripts.user_loop.proxies import SteppedByScript
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.tasks.datasets.samples import MapStyle, to_device
 from coterie.training.learner import LearnerSetup
+from coterie.training.shared_frozen import copy_sharing_frozen
 from coterie.types import Batch
 
 
@@ -45,7 +45,7 @@ class DryRunTask:
         return len(self.train)
 
     def build(self) -> nn.Module:
-        return copy.deepcopy(self._prepared.uncompiled_model)
+        return copy_sharing_frozen(self._prepared.uncompiled_model)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
         if self._example:

@@ -516,7 +516,8 @@ class GroupAgent(ScriptAgent):
             if self._count_round is not None:  # the framework has chosen the device
                 device = next(loop.model.parameters()).device.type
                 setup = replace(setup, count_round=self._count_round, device=device)
-            learner = ModelLearner(replace(setup, data_fingerprint=self._fingerprint))
+            setup = replace(setup, data_fingerprint=self._fingerprint, is_alone=self.is_alone)
+            learner = ModelLearner(setup)
         if self.things.schedulers:
             learner.scheduler = cast(LRScheduler, self._schedules)
         self._worker = worker = Worker(

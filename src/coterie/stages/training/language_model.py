@@ -135,6 +135,7 @@ def _work(examples: Sequence[Example], batch: int, spec: LanguageModelSpec) -> T
         label_fraction=count_labels(examples) / sum(lengths),
         trains_all=spec.lora is None,
         bits=spec.bits,
+        compute_bits=spec.compute_bits,
     )
 
 

@@ -20,6 +20,7 @@ from coterie.errors import NonFiniteError, TrainingError
 from coterie.llm.seeds import named_seed, private_random_state
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
+from coterie.stages.pool import StageFailed
 from coterie.stages.training.calls import Result, run_all
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec
@@ -172,6 +173,10 @@ class SplitLearner:
                 self.num_losses += 1
                 self._lost_at_s = self._lost_at_s or time.monotonic()
                 self.split_again(f"{lost.name} was lost")
+            except StageFailed as failed:
+                if not (failed.is_out_of_memory and self._placement.use_less_memory(failed.name)):
+                    raise
+                self.split_again(f"{failed.name} ran out of memory")
         raise TrainingError(
             f"Agents were lost {MAX_LOSSES_IN_A_ROW} times without any progress. Most recently, "
             f"{self._cause}. If its machine runs out of memory, lower --memory."

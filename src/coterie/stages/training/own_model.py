@@ -43,7 +43,7 @@ class SplitOwnModel:
         checked = self._check(job)
         self.size, self.trains_embedding = checked.size, checked.trains_embedding
         self._is_random = checked.is_random
-        self.work = Training(job.batch, 1, job.batch, trains_all=True)
+        self.work = Training(job.batch, 1, job.batch, trains_all=True, compute_bits=32)
         self.num_stages = spec.stages
 
     def _check(self, job: Job) -> CheckedModel:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from coterie.model_split import PlannedStage, SplitPlan, Training
+from coterie.planner.split.less_memory import with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.runs.log import events
@@ -54,6 +55,14 @@ class Placement:
             if new and await self._best_plan() is not self.plan:
                 return f"{', '.join(new)} joined"
         return ""
+
+    def use_less_memory(self, name: str) -> bool:
+        """Limit later plans after an agent ran out of memory, or return False if none can be."""
+        if self.plan is None or not (reduced := with_less_memory(self._work, self.plan, name)):
+            return False
+        self._work, warning = reduced
+        self._log(events.RunWarning(text=warning))
+        return True
 
     async def place(self, state: ShardedState | None, cause: str) -> Pipelines:
         """Load a plan with the given state, or with the initial weights."""
