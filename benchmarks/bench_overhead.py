@@ -105,13 +105,13 @@ def timed(turn: Turn, arm: str, num_steps: int) -> Iterator[None]:
     turn[arm] = {"cpu_s": cpu_s / num_steps, "wall_s": (time.perf_counter() - wall_s) / num_steps}
 
 
-def coordinator_messages(store_endpoint: str, size: str, num_steps: int) -> Iterator[Any]:
+def coordinator_messages(contact: str, size: str, num_steps: int) -> Iterator[Any]:
     """Play the coordinator: run and print one turn of both arms for each line on stdin."""
     from coterie.transport.control.messages import Block, Membership, Stop
 
-    members, stores = tuple(f"agent-{rank}" for rank in range(NUM_RANKS)), [None] * NUM_RANKS
-    dist.all_gather_object(stores, store_endpoint)
-    yield Membership(version=1, members=members, store_endpoint=stores[0])
+    members, contacts = tuple(f"agent-{rank}" for rank in range(NUM_RANKS)), [None] * NUM_RANKS
+    dist.all_gather_object(contacts, contact)
+    yield Membership(version=1, members=members, contacts=tuple(contacts))
     ddp, num_done = DdpLoop(size), 0
     while sys.stdin.readline():
         turn: Turn = {}
@@ -149,7 +149,7 @@ def run_worker(size: str, num_steps: int) -> None:
     name, channel = f"agent-{dist.get_rank()}", NullChannel()
     transports = AgentTransports("127.0.0.1", CoordinatorKeys.make().join_key, name, channel.inbox)
     perform = AgentEffectExecutor(name, channel, transports, lambda seconds: 0.0)
-    messages = coordinator_messages(transports.p2p_transport.store_endpoint, size, num_steps)
+    messages = coordinator_messages(transports.p2p_transport.contact, size, num_steps)
 
     def execute(effect: Any) -> Any:
         return next(messages) if isinstance(effect, effects.ReceiveMessage) else perform(effect)

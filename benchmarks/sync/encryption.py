@@ -33,8 +33,9 @@ def connect(rank: int, addresses: list[str]) -> dict[str, AllReduce]:
     arms: dict[str, AllReduce] = {"gloo": dist.all_reduce}
     for arm in ("encrypted", "plain"):
         transport = PeerToPeerTransport(addresses[rank], Inbox(), arm == "encrypted")
-        store.set(f"{arm}{rank}", transport.store_endpoint)
-        transport.form(1, NAMES, NAMES[rank], store.get(f"{arm}0").decode())
+        store.set(f"{arm}{rank}", transport.contact)
+        contacts = tuple(store.get(f"{arm}{each}").decode() for each in range(2))
+        transport.form(1, NAMES, NAMES[rank], contacts)
         arms[arm] = transport.all_reduce
     return arms
 

@@ -132,7 +132,7 @@ class ScriptedCoordinator:
             messages.Membership(
                 version=1,
                 members=self.members,
-                store_endpoint=self._hellos[first].endpoint,
+                contacts=tuple(self._hellos[name].endpoint for name in self.members),
                 server_address=server.endpoint if server else "",
                 is_asynchronous=self.strategy.exchange.asynchronous,
                 names=self._ready[first].names if server else (),

@@ -269,7 +269,7 @@ def _run_job(
         print(describe_work(job), flush=True)
         if may_connect_to_peers(job):
             transports.encrypts = job.encrypt
-            hello = hello.model_copy(update={"endpoint": transports.p2p_transport.store_endpoint})
+            hello = hello.model_copy(update={"endpoint": transports.p2p_transport.contact})
             client.send(hello)
         if job.script is not None:
             context = ScriptContext(

@@ -127,7 +127,7 @@ def test_agents_open_a_port_only_to_connect_to_one_another() -> None:
         transports.form_group(membership(1).model_copy(update={"server_address": server.address}))
         assert transports.active_transport is transports.server_transport
         assert listening() == before
-        assert transports.p2p_transport.store_endpoint.startswith("127.0.0.1:")
+        assert transports.p2p_transport.contact.startswith("127.0.0.1:")
         assert listening() > before
     finally:
         transports.close()

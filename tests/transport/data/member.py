@@ -56,8 +56,8 @@ def agree(group: PeerToPeerTransport, me: str, expression: str, folder: Path) ->
 
 def carry_out(group: PeerToPeerTransport, order: dict[str, Any]) -> Any:
     match order:
-        case {"do": "form", "version": version, "members": members, "me": me, "store": store}:
-            return group.form(version, tuple(members), me, store)
+        case {"do": "form", "version": version, "members": members, "me": me, "contacts": contacts}:
+            return group.form(version, tuple(members), me, tuple(contacts))
         case {"do": "agree", "me": me, "strategies": strategies, "folder": folder}:
             agreed = {s: agree(group, me, s, Path(folder)) for s in strategies}
             return save_file(agreed, Path(folder) / f"{me}.safetensors")
@@ -70,7 +70,7 @@ def carry_out(group: PeerToPeerTransport, order: dict[str, Any]) -> Any:
 def main() -> None:
     torch.set_num_threads(1)
     group = PeerToPeerTransport("127.0.0.1", Inbox())
-    print(json.dumps(group.store_endpoint), flush=True)
+    print(json.dumps(group.contact), flush=True)
     for line in sys.stdin:
         try:
             answer = carry_out(group, json.loads(line))

@@ -10,6 +10,7 @@ import pytest
 import torch.distributed as dist
 import zmq
 
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 
 HERE = "127.0.0.1"
@@ -52,11 +53,11 @@ def test_a_request_that_makes_no_sense_costs_only_who_sent_it(endpoint: str) -> 
 def test_strangers_neither_read_nor_write(endpoint: str) -> None:
     AddressStore(endpoint).set("ann", b"here")
     address, _, key = endpoint.partition("#")
-    other_key = zmq.curve_keypair()[0].hex()
-    assert other_key != key
-    stranger = AddressStore(f"{address}#{other_key}")
-    with pytest.raises(dist.DistNetworkError, match="another key"):
-        stranger.set("ann", b"elsewhere")
+    known = JoinKey.parse(bytes.fromhex(key).decode())
+    for other in (JoinKey.for_same_server(known), CoordinatorKeys.make().join_key):
+        stranger = AddressStore(f"{address}#{other.text().encode().hex()}")
+        with pytest.raises(dist.DistNetworkError, match="another key"):
+            stranger.set("ann", b"elsewhere")
     with zmq.Context() as context, context.socket(zmq.DEALER) as plain:
         plain.linger = 0
         plain.connect(f"tcp://{address}")

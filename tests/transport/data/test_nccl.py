@@ -122,9 +122,9 @@ def pair() -> Iterator[list[Peer]]:
 
 
 def form(pair: list[Peer], devices: tuple[str, ...], number: int = 1) -> None:
-    store = pair[0].transport.store_endpoint
+    contacts = tuple(peer.transport.contact for peer in pair)
     names = ("ann", "bob")
-    results([p.begin(p.transport.form, number, names, p.name, store, devices) for p in pair])
+    results([p.begin(p.transport.form, number, names, p.name, contacts, devices) for p in pair])
 
 
 def total(pair: list[Peer], size: int = 3) -> list[list[float]]:

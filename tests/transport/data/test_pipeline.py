@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import chain, count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from coterie.errors import Aborted, JobError
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.messages import Heartbeat, Membership
-from coterie.transport.data.address_store import AddressStoreServer
+from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.pipeline import PipelineTransport, schedule_1f1b
 
 DEADLINE_S = 60.0  # bounds a test that hangs; none waits for it otherwise
@@ -56,7 +56,8 @@ class Peer:
     def __init__(self, name: str) -> None:
         self.name = name
         self.inbox = ObservedInbox()
-        self.transport = PipelineTransport(HERE, self.inbox, self._while_waiting)
+        self.links = PeerLinks(HERE)
+        self.transport = PipelineTransport(self.links, self.inbox, self._while_waiting)
         self.num_waits = 0
         self._thread = ThreadPoolExecutor(1)
 
@@ -78,11 +79,7 @@ class Peer:
         self.inbox.put(NEWS)  # ends calls that a failed test left behind
         self._thread.shutdown()
         self.transport.leave()
-
-
-@pytest.fixture(scope="module")
-def store() -> str:
-    return AddressStoreServer(HERE).endpoint
+        self.links.close()
 
 
 @pytest.fixture
@@ -93,20 +90,19 @@ def peers() -> Iterator[list[Peer]]:
         peer.close()
 
 
-VERSIONS = iter(range(1, 1000))  # of groups, as the tests share one store
-
-
-def begin_form(worker_group: Sequence[Peer], store: str, number: int) -> list[Future[Any]]:
-    names = tuple(peer.name for peer in worker_group)
-    return [p.begin(p.transport.form, number, names, p.name, store) for p in worker_group]
+VERSIONS = count(1)
 
 
 def results(begun: Sequence[Future[Any]]) -> list[Any]:
     return [future.result(DEADLINE_S) for future in begun]
 
 
-def form(worker_group: Sequence[Peer], store: str) -> None:
-    results(begin_form(worker_group, store, next(VERSIONS)))
+def form(*worker_groups: Sequence[Peer], number: int = 0) -> None:
+    number, everyone = number or next(VERSIONS), sorted(chain(*worker_groups), key=lambda p: p.name)
+    contacts = {peer.name: peer.links.contact for peer in everyone}
+    for worker_group in worker_groups:
+        for peer in worker_group:
+            peer.transport.form(number, tuple(p.name for p in worker_group), peer.name, contacts)
 
 
 def make_model(dtype: torch.dtype = torch.float64) -> nn.Sequential:
@@ -182,19 +178,19 @@ def check_equal(
 )
 @pytest.mark.parametrize("num_stages", CUTS)
 def test_the_gradient_equals_that_of_the_whole_model(
-    peers: list[Peer], store: str, num_stages: int, dtype: torch.dtype, tolerance: float
+    peers: list[Peer], num_stages: int, dtype: torch.dtype, tolerance: float
 ) -> None:
     worker_group, model = peers[:num_stages], make_model(dtype)
-    form(worker_group, store)
+    form(worker_group)
     for size, micro in ((8, 4), (7, 4), (5, 4), (4, 4), (2, 4), (1, 4), (6, 1), (13, 3)):
         stages, batch = stages_of(model, num_stages), pairs(size, dtype)
         check_equal(worker_group, model, stages, batch, micro=micro, tolerance=tolerance)
 
 
-def test_waiting_times_are_measured(peers: list[Peer], store: str) -> None:
+def test_waiting_times_are_measured(peers: list[Peer]) -> None:
     for num_stages in (1, 2):
         worker_group = peers[:num_stages]
-        form(worker_group, store)
+        form(worker_group)
         stages = stages_of(make_model(), num_stages) if num_stages > 1 else [make_model()]
         run_batch(worker_group, stages, pairs(8), 4, F.cross_entropy)
         assert [peer.transport.waited_s > 0 for peer in worker_group] == [
@@ -203,21 +199,21 @@ def test_waiting_times_are_measured(peers: list[Peer], store: str) -> None:
         assert [peer.num_waits > 0 for peer in worker_group] == [num_stages > 1] * num_stages
 
 
-def test_the_shape_of_samples_may_change_between_batches(peers: list[Peer], store: str) -> None:
+def test_the_shape_of_samples_may_change_between_batches(peers: list[Peer]) -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv1d(2, 3, 3, padding=1), nn.Conv1d(3, 2, 1)).double()
-    form(peers[:2], store)
+    form(peers[:2])
     for length in (5, 9, 4):
         values = torch.randn(4, 2, length, dtype=torch.float64)
         batch = Pairs(values, values.flip(2))
         check_equal(peers[:2], model, [model[:1], model[1:]], batch, loss=F.mse_loss)
 
 
-def test_a_stage_may_start_with_an_operation_in_place(peers: list[Peer], store: str) -> None:
+def test_a_stage_may_start_with_an_operation_in_place(peers: list[Peer]) -> None:
     torch.manual_seed(0)
     layers = (nn.Linear(4, 5), nn.ReLU(inplace=True), nn.Linear(5, 3))
     model = nn.Sequential(*layers).double()
-    form(peers[:2], store)
+    form(peers[:2])
     check_equal(peers[:2], model, [model[:1], model[1:]], pairs(5))
 
 
@@ -265,7 +261,7 @@ def nested_loss(predictions: Tensor, targets: tuple[Tensor, dict[str, Tensor]]) 
     return (F.cross_entropy(predictions, classes, reduction="none") * more["weight"]).mean()
 
 
-def test_stages_exchange_several_tensors(peers: list[Peer], store: str) -> None:
+def test_stages_exchange_several_tensors(peers: list[Peer]) -> None:
     torch.manual_seed(0)
     model = Skips().double()
     inputs, classes = pairs(7)
@@ -273,16 +269,14 @@ def test_stages_exchange_several_tensors(peers: list[Peer], store: str) -> None:
         {"x": inputs, "mask": torch.arange(7) % 2 == 0},
         (classes, {"weight": torch.linspace(0, 1, 7, dtype=torch.float64)}),
     )
-    form(peers[:3], store)
+    form(peers[:3])
     check_equal(peers[:3], model, list(model.stages), batch, loss=nested_loss)
 
 
-def test_gradients_do_not_accumulate_and_frozen_parameters_have_none(
-    peers: list[Peer], store: str
-) -> None:
+def test_gradients_do_not_accumulate_and_frozen_parameters_have_none(peers: list[Peer]) -> None:
     model = make_model()
     model[1].requires_grad_(False)
-    form(peers[:2], store)
+    form(peers[:2])
     for size in (5, 6):
         run_batch(peers[:2], stages_of(model, 2), pairs(size), 2, F.cross_entropy)
     again = copy.deepcopy(model)
@@ -294,9 +288,8 @@ def test_gradients_do_not_accumulate_and_frozen_parameters_have_none(
             torch.testing.assert_close(mine.grad, theirs.grad, rtol=0, atol=1e-12)
 
 
-def test_two_worker_groups_can_use_one_store(peers: list[Peer], store: str) -> None:
-    number, worker_groups = next(VERSIONS), (peers[:2], peers[:1:-1])
-    results([f for worker_group in worker_groups for f in begin_form(worker_group, store, number)])
+def test_two_worker_groups_can_train_at_once(peers: list[Peer]) -> None:
+    form(*(worker_groups := (peers[:2], peers[:1:-1])))
     with ThreadPoolExecutor(2) as at_once:
         models = [make_model(), make_model()]
         checks = [
@@ -324,34 +317,25 @@ def test_stages_keep_the_smallest_number_of_activations(num_stages: int, num_mic
 # -- aborting ---------------------------------------------------------------------------------
 
 
-def test_without_a_pipeline_there_is_no_gradient(peers: list[Peer], store: str) -> None:
-    form(peers[:1], store)
+def test_without_a_pipeline_there_is_no_gradient(peers: list[Peer]) -> None:
+    form(peers[:1])
     peers[0].transport.leave()
     with pytest.raises(Aborted, match="there is no pipeline"):
         peers[0].transport.compute_gradients(make_model(), *pairs(3), F.cross_entropy, 2)
 
 
-def test_an_urgent_message_aborts_forming_a_pipeline(peers: list[Peer], store: str) -> None:
-    ann, bob, cy, _ = peers
+def test_pipelines_can_change_within_a_membership(peers: list[Peer]) -> None:
     number = next(VERSIONS)
-    begun = [
-        peer.begin_and_wait(peer.transport.form, number, ("ann", "bob", "cy"), peer.name, store)
-        for peer in (ann, bob)
-    ]
-    for peer, waits in zip((ann, bob), begun, strict=True):
-        peer.inbox.put(NEWS)
-        with pytest.raises(Aborted, match=f"the pipeline of group {number} was not formed"):
-            waits.result(DEADLINE_S)
-        assert peer.inbox.get(0) == NEWS
-    form([ann, cy], store)
-    model = make_model()
-    check_equal([ann, cy], model, stages_of(model, 2), pairs(5))
+    for worker_group in (peers[:2], peers[1::-1], peers[:2]):
+        form(worker_group, number=number)
+        model = make_model()
+        check_equal(worker_group, model, stages_of(model, 2), pairs(5))
 
 
 @pytest.mark.parametrize("index", [0, 1])
-def test_an_urgent_message_aborts_a_batch(peers: list[Peer], store: str, index: int) -> None:
+def test_an_urgent_message_aborts_a_batch(peers: list[Peer], index: int) -> None:
     worker_group, model = peers[:2], make_model()
-    form(worker_group, store)
+    form(worker_group)
     peer, stage = worker_group[index], stages_of(model, 2)[index]
     begun = peer.begin_and_wait(
         peer.transport.compute_gradients, stage, *pairs(6), F.cross_entropy, 3
@@ -363,13 +347,13 @@ def test_an_urgent_message_aborts_a_batch(peers: list[Peer], store: str, index: 
     with pytest.raises(Aborted, match="there is no pipeline"):
         peer.transport.compute_gradients(stage, *pairs(6), F.cross_entropy, 3)
     assert [peer.inbox.get(0), peer.inbox.get(0)] == [Heartbeat(), NEWS]
-    form(worker_group, store)
+    form(worker_group)
     check_equal(worker_group, model, stages_of(model, 2), pairs(7))
 
 
-def test_an_error_in_one_stage_aborts_the_others(peers: list[Peer], store: str) -> None:
+def test_an_error_in_one_stage_aborts_the_others(peers: list[Peer]) -> None:
     worker_group, model = peers[:3], make_model()
-    form(worker_group, store)
+    form(worker_group)
 
     def fail(predictions: Tensor, targets: Tensor) -> Tensor:
         raise RuntimeError("the user's loss")
@@ -402,24 +386,23 @@ class Returns(nn.Module):
     ],
 )
 def test_unsupported_outputs_are_refused(
-    peers: list[Peer], store: str, values: tuple[Any, ...], found: str
+    peers: list[Peer], values: tuple[Any, ...], found: str
 ) -> None:
-    number = next(VERSIONS)
-    results(begin_form(peers[:2], store, number))
+    form(peers[:2])
     with pytest.raises(JobError, match=found):
         peers[0].transport.compute_gradients(Returns(*values), *pairs(2), F.cross_entropy, 1)
 
 
-def test_too_many_outputs_are_refused(peers: list[Peer], store: str) -> None:
-    form(peers[:2], store)
+def test_too_many_outputs_are_refused(peers: list[Peer]) -> None:
+    form(peers[:2])
     stage = Returns(*[torch.ones(1)] * 40)
     with pytest.raises(JobError, match=r"40 tensors take 162 numbers, and the limit is 128"):
         peers[0].transport.compute_gradients(stage, *pairs(2), F.cross_entropy, 1)
 
 
 @pytest.mark.parametrize("inputs", [None, torch.tensor(1.0), [], torch.ones(0, 4)])
-def test_a_batch_without_samples_is_refused(peers: list[Peer], store: str, inputs: Any) -> None:
-    form(peers[:1], store)
+def test_a_batch_without_samples_is_refused(peers: list[Peer], inputs: Any) -> None:
+    form(peers[:1])
     with pytest.raises(JobError, match="needs tensors with samples along their first axis"):
         peers[0].transport.compute_gradients(make_model(), inputs, None, F.cross_entropy, 2)
 
@@ -445,7 +428,13 @@ class Killed(nn.Module):
 def members(orders: Sequence[dict[str, Any]]) -> Iterator[list[subprocess.Popen[str]]]:
     env = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3] / "src")}
     made = [
-        subprocess.Popen([sys.executable, __file__, json.dumps(order)], env=env, text=True)
+        subprocess.Popen(
+            [sys.executable, __file__, json.dumps(order)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=env,
+            text=True,
+        )
         for order in orders
     ]
     try:
@@ -453,7 +442,15 @@ def members(orders: Sequence[dict[str, Any]]) -> Iterator[list[subprocess.Popen[
     finally:
         for process in made:
             process.kill()
-            process.wait()
+            process.communicate()
+
+
+def contact_of(process: Any) -> str:
+    return process.stdout.readline().strip()
+
+
+def tell(process: Any, contacts: dict[str, str]) -> None:
+    print(json.dumps(contacts), file=process.stdin, flush=True)
 
 
 def finish(processes: Sequence[subprocess.Popen[str]]) -> list[int]:
@@ -462,15 +459,18 @@ def finish(processes: Sequence[subprocess.Popen[str]]) -> list[int]:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_pipelines_of_processes_equal_the_whole_model(store: str, tmp_path: Path) -> None:
+def test_pipelines_of_processes_equal_the_whole_model(tmp_path: Path) -> None:
     number, worker_groups = next(VERSIONS), {("ann", "bob"): 7, ("cy", "dan"): 9}
     orders = [
-        {"number": number, "worker_group": worker_group, "me": me, "store": store, "size": size}
+        {"number": number, "worker_group": worker_group, "me": me, "size": size}
         | {"into": str(tmp_path / me)}
         for worker_group, size in worker_groups.items()
         for me in worker_group
     ]
     with members(orders) as processes:
+        contacts = {o["me"]: contact_of(each) for o, each in zip(orders, processes, strict=True)}
+        for process in processes:
+            tell(process, contacts)
         assert finish(processes) == [0] * 4
     for worker_group, size in worker_groups.items():
         model = make_model()
@@ -483,21 +483,23 @@ def test_pipelines_of_processes_equal_the_whole_model(store: str, tmp_path: Path
 @pytest.mark.processes
 @pytest.mark.slow
 def test_a_killed_member_aborts_the_batch_and_can_be_replaced(
-    peers: list[Peer], store: str, tmp_path: Path
+    peers: list[Peer], tmp_path: Path
 ) -> None:
     ann, model = peers[0], make_model()
     worker_group, numbers = ("ann", "bob"), (next(VERSIONS), next(VERSIONS))
     orders = [
-        {"number": number, "worker_group": worker_group, "me": "bob", "store": store, "size": 8}
+        {"number": number, "worker_group": worker_group, "me": "bob", "size": 8}
         | {"into": str(tmp_path / str(number)), "dies": number == numbers[0]}
         for number in numbers
     ]
     stage, inputs = stages_of(model, 2)[0], pairs(8).inputs
     with members(orders) as (first, second):
-        ann.transport.form(numbers[0], worker_group, "ann", store)
+        tell(first, contacts := {"ann": ann.links.contact, "bob": contact_of(first)})
+        ann.transport.form(numbers[0], worker_group, "ann", contacts)
         with pytest.raises(Aborted, match="an agent has left"):
             ann.transport.compute_gradients(stage, inputs, None, F.cross_entropy, 4)
-        ann.transport.form(numbers[1], worker_group, "ann", store)
+        tell(second, contacts := {"ann": ann.links.contact, "bob": contact_of(second)})
+        ann.transport.form(numbers[1], worker_group, "ann", contacts)
         assert ann.transport.compute_gradients(stage, inputs, None, F.cross_entropy, 4) is None
         assert finish([first, second]) == [-signal.SIGKILL, 0]
     alone = make_model()
@@ -514,8 +516,9 @@ def main() -> None:
     stage = stages_of(model, len(worker_group))[index]
     if order.get("dies"):
         stage.append(Killed())
-    transport = PipelineTransport(HERE, Inbox())
-    transport.form(order["number"], worker_group, order["me"], order["store"])
+    transport = PipelineTransport(links := PeerLinks(HERE), Inbox())
+    print(links.contact, flush=True)
+    transport.form(order["number"], worker_group, order["me"], json.loads(input()))
     inputs, targets = pairs(order["size"])
     first, last = index == 0, index == len(worker_group) - 1
     transport.compute_gradients(
@@ -523,8 +526,7 @@ def main() -> None:
     )
     grads = {str(i): p.grad for i, p in enumerate(model.parameters()) if p.grad is not None}
     save_file(grads, order["into"])
-    sys.stdout.flush()
-    os._exit(0)  # destructors may wait for peers
+    links.close()
 
 
 if __name__ == "__main__":

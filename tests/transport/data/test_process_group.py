@@ -27,7 +27,6 @@ from coterie.errors import Aborted
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.messages import Heartbeat, Membership, Stop
-from coterie.transport.data import process_group
 from coterie.transport.data.process_group import PeerToPeerTransport
 from coterie.types import Layout, Message, StepContext
 
@@ -72,23 +71,18 @@ class Peer:
     def close(self) -> None:
         self.inbox.put(NEWS)  # ends calls that a failed test left behind
         self._thread.shutdown()
-        self.transport.leave()
+        self.transport.close()
 
 
 def results(begun: Sequence[Future[Any]]) -> list[Any]:
     return [future.result(DEADLINE_S) for future in begun]
 
 
-def begin_group(
-    peers: Sequence[Peer], number: int, missing: tuple[str, ...] = ()
-) -> list[Future[Any]]:
-    store = peers[0].transport.store_endpoint
-    members = (*(peer.name for peer in peers), *missing)
-    return [p.begin(p.transport.form, number, members, p.name, store) for p in peers]
-
-
-def form(peers: Sequence[Peer], number: int = 1) -> None:
-    results(begin_group(peers, number))
+def form(peers: Sequence[Peer], number: int = 1, missing: Sequence[Peer] = ()) -> None:
+    members = tuple(peer.name for peer in (*peers, *missing))
+    contacts = tuple(peer.transport.contact for peer in (*peers, *missing))
+    for peer in peers:
+        peer.transport.form(number, members, peer.name, contacts)
 
 
 def total(peers: Sequence[Peer], value: float = 1.0) -> list[float]:
@@ -239,55 +233,30 @@ def test_only_the_given_address_is_used(address: str) -> None:
     finally:
         for peer in made:
             peer.close()
-    stores = {peer.transport.store_endpoint.partition("#")[0] for peer in made}
-    assert stores == {f"{host}:{port}" for host, port in opened}
+    ports = {peer.transport.contact.partition("#")[0] for peer in made}
+    assert ports == {f"{host}:{port}" for host, port in opened}
     assert {host for host, _ in opened} == {address}
 
 
-def test_a_member_that_comes_late_is_awaited(
-    peers: list[Peer], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It may compute for long before it joins."""
-    monkeypatch.setattr(process_group, "GATHER_POLL_S", 0.001)
-    polled = threading.Event()
-    are_present = process_group._are_present
-
-    def observed(*args: Any) -> bool:
-        is_complete = are_present(*args)
-        if not is_complete:
-            polled.set()
-        return is_complete
-
-    monkeypatch.setattr(process_group, "_are_present", observed)
+def test_a_member_that_comes_late_is_awaited(peers: list[Peer]) -> None:
     *early, late = peers
-    formed = begin_group(early, 1, missing=(late.name,))
-    assert polled.wait(DEADLINE_S)
-    late.transport.form(1, NAMES, late.name, early[0].transport.store_endpoint)
-    assert results(formed) == [None, None]
-    assert total(peers) == [3.0, 3.0, 3.0]
+    form(early, missing=[late])
+    sums = [peer.begin_and_wait(peer.transport.all_reduce, torch.ones(1)) for peer in early]
+    late.transport.form(1, NAMES, late.name, tuple(peer.transport.contact for peer in peers))
+    assert total([late]) == [3.0]
+    assert [vector_N.item() for vector_N in results(sums)] == [3.0, 3.0]
 
 
 # -- aborting ---------------------------------------------------------------------------------
 
 
-def test_an_urgent_message_aborts_forming_a_group(peers: list[Peer]) -> None:
-    ann, bob, _ = peers
-    formed = begin_group([ann, bob], 1, missing=("cy",))
-    for peer, waits in zip((ann, bob), formed, strict=True):
-        assert peer.inbox.is_waiting.wait(DEADLINE_S)
-        peer.inbox.put(NEWS)
-        with pytest.raises(Aborted, match="group 1 was not formed"):
-            waits.result(DEADLINE_S)
-
-
 def test_a_new_group_can_be_formed_while_an_abandoned_call_waits(peers: list[Peer]) -> None:
-    ann, bob, _ = peers
-    formed = begin_group([ann, bob], 1, missing=("cy",))
+    ann, bob, cy = peers
+    form([ann, bob], missing=[cy])
     for peer in (ann, bob):
+        waits = peer.begin_and_wait(peer.transport.all_reduce, torch.full((1,), 100.0))
         peer.inbox.put(NEWS)
-    for waits in formed:
         assert isinstance(waits.exception(DEADLINE_S), Aborted)
-    for peer in (ann, bob):
         assert peer.inbox.get(0) == NEWS
     form([ann, bob], 2)
     assert total([ann, bob]) == [2.0, 2.0]
@@ -349,9 +318,9 @@ def test_a_member_that_leaves_aborts_the_others(
             waits.result(DEADLINE_S)
 
 
-def test_an_invalid_store_address_is_reported_at_once(peers: list[Peer]) -> None:
+def test_an_invalid_contact_is_reported_at_once(peers: list[Peer]) -> None:
     with pytest.raises(ValueError, match="of the form host:port#key"):
-        peers[0].transport.form(1, ("ann",), "ann", "nowhere")
+        peers[0].transport.form(1, ("ann",), "ann", ("nowhere",))
 
 
 # -- processes --------------------------------------------------------------------------------
@@ -396,10 +365,12 @@ def _members(num: int) -> Iterator[list[Member]]:
             member.process.communicate()
 
 
-def form_of(members: Sequence[Member], group_version: int, store: str) -> None:
+def form_of(members: Sequence[Member], group_version: int, contacts: list[str]) -> None:
     names = [member.name for member in members]
     for member in members:
-        member.order(do="form", version=group_version, members=names, me=member.name, store=store)
+        member.order(
+            do="form", version=group_version, members=names, me=member.name, contacts=contacts
+        )
     assert [member.answer() for member in members] == [None] * len(members)
 
 
@@ -426,8 +397,7 @@ def test_processes_agree_with_the_aggregation_rule(tmp_path: Path) -> None:
     weights = {"unequal": [5.0, 1.0, 10.0], "one-idle": [5.0, 0.0, 10.0]}
     generator = torch.Generator().manual_seed(0)
     with _members(3) as members:
-        store, *_ = [member.answer() for member in members]
-        form_of(members, 1, store)
+        form_of(members, 1, [member.answer() for member in members])
         for case, weight_M in weights.items():
             for size in (1, 10_007):
                 rows_MN = torch.randn(3, size, generator=generator)
@@ -458,16 +428,19 @@ def _check_agreed(folder: Path, rows_MN: torch.Tensor, weight_M: torch.Tensor) -
 @pytest.mark.slow
 def test_survivors_of_a_killed_member_form_a_new_group() -> None:
     with _members(3) as members:
-        stores = [member.answer() for member in members]
-        form_of(members, 1, stores[0])
-        dead, *survivors = members  # with the address store of the group
+        contacts = [member.answer() for member in members]
+        form_of(members, 1, contacts)
+        for member in members:
+            member.order(do="total", value=1.0)
+        assert [(member.answer(), member.answer()) for member in members] == [("begun", 3.0)] * 3
+        dead, *survivors = members
         for survivor in survivors:
             survivor.order(do="total", value=1.5)
             assert survivor.answer() == "begun"
         dead.process.send_signal(signal.SIGKILL)
         for survivor in survivors:
             assert survivor.answer().startswith("aborted: an agent has left")
-        form_of(survivors, 2, stores[1])
+        form_of(survivors, 2, contacts[1:])
         for survivor in survivors:
             survivor.order(do="total", value=1.5)
         for survivor in survivors:

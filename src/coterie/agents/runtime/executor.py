@@ -6,14 +6,13 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
 from typing import Any
 
 from torch import Tensor
 
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.errors import Aborted, CoterieError, TrainingError
+from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
 from coterie.machine.addresses import dial, host_of, peer_endpoint
 from coterie.machine.torch_device import device_time_s
 from coterie.transport.control.channel import ControlClient, Inbox
@@ -25,10 +24,13 @@ from coterie.transport.control.messages import (
     SharedValue,
     WireMessage,
 )
+from coterie.transport.data.peer_contacts import key_of
+from coterie.transport.data.peer_streams import PeerLost
 from coterie.transport.data.pipeline import PipelineTransport, WaitContext
 from coterie.transport.data.process_group import PeerToPeerTransport
 from coterie.transport.data.relay import RelayCollectives, ServerTransport
 from coterie.transport.data.relay_mailbox import Mailbox
+from coterie.transport.link_probe import LinkEstimate
 
 
 def run_effects(run_loop: Generator[Any, Any, str], execute: Callable[[Any], Any]) -> str:
@@ -65,12 +67,52 @@ class AgentTransports:
         self._server_address = ""
         self._active_transport: PeerToPeerTransport | RelayCollectives | None = None
         self._pipeline: PipelineTransport | None = None
+        self._p2p_transport: PeerToPeerTransport | None = None
         self._pipeline_group: tuple[int, tuple[str, ...]] | None = None
 
-    @cached_property
+    @property
     def p2p_transport(self) -> PeerToPeerTransport:
         """The peer-to-peer transport, which listens for other agents from its first use on."""
-        return PeerToPeerTransport(self._address, self._inbox, self.encrypts, self.coordinator_host)
+        self._p2p_transport = self._p2p_transport or PeerToPeerTransport(
+            self._address, self._inbox, self.encrypts, self.coordinator_host
+        )
+        return self._p2p_transport
+
+    @property
+    def contact(self) -> str:
+        """What other agents need to connect to this one, or "" while it does not listen."""
+        return self._p2p_transport.contact if self._p2p_transport else ""
+
+    @property
+    def moved_bytes(self) -> int:
+        """A count that grows while data moves to or from peers or the server."""
+        p2p, server = self._p2p_transport, self.server_transport
+        server_bytes = server.sent_bytes + server.received_bytes if server else 0
+        return server_bytes + (p2p.links.moved_bytes if p2p else 0)
+
+    def move(self, address: str, coordinator_endpoint: str) -> None:
+        """Follow this machine and the coordinator to their current addresses, or raise OSError."""
+        forwarder_endpoint = self._forwarder_endpoint and coordinator_endpoint
+        if (address, forwarder_endpoint) == (self._address, self._forwarder_endpoint):
+            return
+        self.coordinator_host = host_of(forwarder_endpoint)
+        if self._p2p_transport is not None:
+            self._p2p_transport.coordinator_host = self.coordinator_host
+            self._p2p_transport.links.move(address, self.coordinator_host)
+        self._address, self._forwarder_endpoint = address, forwarder_endpoint
+
+    def introduce(self, contacts: Iterable[str]) -> None:
+        """Let these agents connect, and connect to them in the background."""
+        if self._p2p_transport is not None:
+            self._p2p_transport.links.introduce(filter(key_of, contacts))
+
+    def measure_link(self, peer: str, contact: str) -> LinkEstimate:
+        """Measure the link to an agent to which this one has been introduced, from any thread."""
+        self.introduce([contact])
+        try:
+            return self.p2p_transport.links.measure(contact)
+        except PeerLost as error:
+            raise PeerUnreachable(peer) from error
 
     @property
     def active_transport(self) -> PeerToPeerTransport | RelayCollectives:
@@ -85,13 +127,12 @@ class AgentTransports:
                 membership.version,
                 membership.members,
                 self._own_name,
-                membership.store_endpoint,
+                membership.contacts,
                 membership.devices,
             )
-            self.p2p_transport.connect_spare_store(membership.spare_store_endpoint)
             return
         if self.server_transport is None or self._server_address != membership.server_address:
-            self.close()  # the previous server has died, and its messages are lost
+            self._close_server()  # the previous server has died, and its messages are lost
             self.server_transport = self.connect_to_server(membership.server_address)
             self._server_address = membership.server_address
         self._active_transport = self.server_transport
@@ -115,14 +156,11 @@ class AgentTransports:
     ) -> PipelineTransport:
         """Return the pipeline of a group of agents, and build it on first use in a membership."""
         if self._pipeline is None:
-            self._pipeline = PipelineTransport(
-                self._address, self._inbox, while_waiting, self.encrypts, self.coordinator_host
-            )
+            self._pipeline = PipelineTransport(self.p2p_transport.links, self._inbox, while_waiting)
         if self._pipeline_group != (membership.version, worker_group):
             self._pipeline_group = None
-            self._pipeline.form(
-                membership.version, worker_group, self._own_name, membership.store_endpoint
-            )
+            contacts = dict(zip(membership.members, membership.contacts, strict=True))
+            self._pipeline.form(membership.version, worker_group, self._own_name, contacts)
             self._pipeline_group = (membership.version, worker_group)
         return self._pipeline
 
@@ -133,7 +171,12 @@ class AgentTransports:
         return self.server_transport
 
     def close(self) -> None:
-        """Disconnect from the server. Process groups end with the process."""
+        """Disconnect from the peers and the server."""
+        if self._p2p_transport is not None:
+            self._p2p_transport.close()
+        self._close_server()
+
+    def _close_server(self) -> None:
         if self.server_transport is not None:
             self.server_transport.close()
 

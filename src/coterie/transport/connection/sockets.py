@@ -60,6 +60,14 @@ class _Credentials:
         return self.is_known(key)
 
 
+def admit_keys(context: zmq.Context[Any], is_known: Callable[[bytes], bool]) -> ThreadAuthenticator:
+    """Start a thread that makes the servers of a context refuse all other clients."""
+    authenticator = ThreadAuthenticator(context)
+    authenticator.start()
+    authenticator.configure_curve_callback("*", _Credentials(is_known))
+    return authenticator
+
+
 class Listener:
     """A ROUTER socket on loopback that admits known keys. It takes over a context of its own.
 
@@ -76,9 +84,7 @@ class Listener:
         **options: int,
     ) -> None:
         self._context = context
-        self._authenticator = ThreadAuthenticator(context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", _Credentials(is_known))
+        self._authenticator = admit_keys(context, is_known)
         self.socket = make_socket(context, zmq.ROUTER, channel)
         self.socket.curve_server, self.socket.curve_secretkey = True, secret
         self.socket.router_handover = True

@@ -414,7 +414,7 @@ class Membership(WireMessage):
     kind: Literal["membership"] = "membership"
     version: int
     members: tuple[str, ...]
-    store_endpoint: str  # the first agent's address store
+    store_endpoint: str = ""
     spare_store_endpoint: str = ""  # the second agent's, in case the first one dies
     contacts: tuple[str, ...] = ()  # each agent's current endpoint
     devices: tuple[str, ...] = ()  # each agent's device, as in `Hello`

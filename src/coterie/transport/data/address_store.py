@@ -1,7 +1,7 @@
-"""The store in which the agents of a group publish their addresses to each other.
+"""The store that `torch.distributed` and NCCL need to form a group.
 
-Each agent serves its own store. A connection needs the key in the endpoint (host:port#key), which
-the coordinator gives only to admitted agents. torch's TCPStore would respond to anyone.
+The endpoint (host:port#keys) holds the store's public key and its clients' secret key, and travels
+only over authenticated connections. torch's TCPStore would respond to anyone.
 """
 
 from __future__ import annotations
@@ -16,23 +16,24 @@ import torch.distributed as dist
 import zmq
 from torch.distributed.distributed_c10d import Store
 
+from coterie.errors import JoinError
 from coterie.machine.addresses import format_host_port
 from coterie.transport.connection import tcp
+from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.handshake import Handshake, HandshakeMonitor
-from coterie.transport.control.keys import is_key
+from coterie.transport.connection.sockets import admit_keys, make_socket, use_client_keys
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
-MAX_VALUE_BYTES = 1 << 20
+STORE = Channel("", max_frame_bytes=1 << 20, unresponsive_s=60.0)
 NO_LIMIT = timedelta(days=365)
 LOST_STATES = (Handshake.DISCONNECTED, Handshake.KEY_REFUSED, Handshake.WRONG_LISTENER)
-# A machine that is cut off is noticed by its silence.
-PING_MS, SILENCE_MS = 15_000, 60_000
 
 Request = tuple[bytes, bytes, list[bytes]]  # its number, the operation and its arguments
 
 
 @functools.cache
 def _context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Create the context of all stores on first use, so that forked agents do not share one."""
+    """Create the context of all clients on first use, so that forked agents do not share one."""
     context = zmq.Context()  # It is never terminated, which would block while a store is in use.
     context.set(zmq.MAX_SOCKETS, context.get(zmq.SOCKET_LIMIT))
     return context
@@ -48,16 +49,17 @@ class AddressStoreServer:
     """
 
     def __init__(self, address: str) -> None:
-        public_key, secret_key = zmq.curve_keypair()
+        keys = CoordinatorKeys.make()
         self._values: dict[bytes, bytes] = {}
         self._waiting: dict[bytes, Request] = {}  # by client, each has one open request
-        self._socket = _configure(_context().socket(zmq.ROUTER))
-        self._socket.curve_server = True  # it never sends its public key: clients have to know it
-        self._socket.curve_secretkey = secret_key
+        context: zmq.Context[Any] = zmq.Context()  # Each context has one authenticator.
+        self._authenticator = admit_keys(context, keys.join_key.agent_public.__eq__)
+        self._socket = _make_socket(context, zmq.ROUTER)
+        self._socket.curve_server, self._socket.curve_secretkey = True, keys.server_secret
         self._socket.ipv6 = ":" in address
         self._socket.bind(f"tcp://{format_host_port(address, '*')}")
         port = self._socket.last_endpoint.decode().rpartition(":")[2]
-        self.endpoint = f"{format_host_port(address, port)}#{public_key.hex()}"
+        self.endpoint = f"{format_host_port(address, port)}#{keys.join_key.text().encode().hex()}"
         threading.Thread(target=self._serve, daemon=True).start()
 
     def _serve(self) -> None:
@@ -112,12 +114,15 @@ class AddressStore(Store):
     def __init__(self, endpoint: str, timeout: timedelta = NO_LIMIT) -> None:
         super().__init__()
         address, _, hex_key = endpoint.partition("#")
-        if not is_key(key := bytes.fromhex(hex_key)):
-            raise ValueError(f"{address!r:.80} is not a store's address of the form host:port#key.")
+        try:
+            key = JoinKey.parse(bytes.fromhex(hex_key).decode())
+        except (JoinError, ValueError):
+            raise ValueError(
+                f"{address!r:.80} is not a store's address of the form host:port#key."
+            ) from None
         self._timeout, self._lock, self._num_requests = timeout, threading.Lock(), 0
-        self._socket = _configure(_context().socket(zmq.DEALER))
-        self._socket.curve_serverkey = key
-        self._socket.curve_publickey, self._socket.curve_secretkey = zmq.curve_keypair()
+        self._socket = _make_socket(_context(), zmq.DEALER)
+        use_client_keys(self._socket, key.server_public, key.agent_secret)
         self._handshakes = HandshakeMonitor(self._socket)
         self._poller = zmq.Poller()
         for source in (self._socket, self._handshakes.socket):
@@ -133,6 +138,10 @@ class AddressStore(Store):
     def get(self, key: str) -> bytes:
         """Wait until a value is published, and return it."""
         return self._request(b"get", key)[0]
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Wait until all these values are published, and return them in one round trip."""
+        return self._request(b"get", *keys)
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         """Wait until all these keys are published, or raise DistStoreError after the time-out."""
@@ -184,8 +193,7 @@ class AddressStore(Store):
         raise dist.DistStoreError("the address store has no such value yet")
 
 
-def _configure(socket: Any) -> Any:
-    socket.linger, socket.maxmsgsize = 0, MAX_VALUE_BYTES
-    socket.heartbeat_ivl, socket.heartbeat_timeout = PING_MS, SILENCE_MS
-    socket.reconnect_ivl_max = SILENCE_MS  # back off if the store's agent is gone
-    return socket
+def _make_socket(context: zmq.Context[Any], kind: int) -> Any:
+    made = make_socket(context, kind, STORE)
+    made.reconnect_ivl_max = int(1000 * STORE.unresponsive_s)  # The store's agent may be gone.
+    return made

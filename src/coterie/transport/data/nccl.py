@@ -52,6 +52,7 @@ class NcclGroup:
     def __init__(self, address: str) -> None:
         self._address = reachable_hosts(address)[0]
         self._group: Any = None
+        self.store: Any = None  # which torch does not keep alive
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:
         """Connect, and test the connection with a small sum. Raise RuntimeError if that fails."""
@@ -71,6 +72,12 @@ class NcclGroup:
         with torch.cuda.stream(self._stream):
             work.wait()  # only this stream waits, not the caller's computations
             return NcclWork(self._stream.record_event(), tensors)
+
+    def raise_if_failed(self) -> None:
+        """Raise RuntimeError if torch's watchdog has found an error of NCCL."""
+        get_error = getattr(self._group, "get_error", None)  # Older releases of torch lack it.
+        if get_error is not None and (error := get_error()).name != "SUCCESS":
+            raise RuntimeError(f"NCCL reports {error.name}")
 
     def abort(self) -> None:
         """Abort running operations from a thread, because the GPU would otherwise wait forever."""

@@ -1,191 +1,90 @@
-"""A connection that carries messages from one agent to another, encrypted with AES-256-GCM.
+"""The messages of one group, on links that other groups share.
 
-TLS is not used because Python reads it in records of 16 kB, and must acquire the global interpreter
-lock for each one while the training thread holds it.
+A channel is known by its name, and a name is used only once. Messages of a channel that was closed
+are discarded, so they cannot reach a later group. Each lane keeps its messages in order, and does
+not wait for the other lanes.
 """
 
 from __future__ import annotations
 
-import hmac
-import socket
-import struct
-import sys
-import weakref
-from collections.abc import Iterator
-from contextlib import suppress
+import copy
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from typing import Any
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from coterie.machine.addresses import host_of
+from coterie.transport.data.peer_contacts import key_of
+from coterie.transport.data.peer_links import PeerLinks
+from coterie.transport.data.peer_streams import Target, window_bytes
 
-RECORD_BYTES = 1 << 18
-SMALL_BYTES = 1 << 14  # A message of this size fits into the socket buffers of every system.
-TAG_BYTES = 16
-RECORDS_PER_KEY = 1 << 16  # 16 GiB, which is far below the usage limit of GCM
-HEADER = struct.Struct("<Q")  # the size of a message
-WAIT_FOR_ALL = getattr(socket, "MSG_WAITALL", 0)
-
-SILENCE_S = 60
-PROBE_S = 15  # between probes of an idle connection
-# The options are given by name, because not every system has all of them.
-TCP_OPTIONS = {
-    "TCP_NODELAY": 1,
-    "TCP_KEEPIDLE": PROBE_S,
-    "TCP_KEEPALIVE": PROBE_S,  # the name of TCP_KEEPIDLE on macOS
-    "TCP_KEEPINTVL": PROBE_S,
-    "TCP_KEEPCNT": SILENCE_S // PROBE_S - 1,
-    "TCP_USER_TIMEOUT": 1000 * SILENCE_S,  # for data that is not acknowledged
-}
-
-
-class RecordCipher:
-    """Encrypts or decrypts the records of one channel. No other channel may use its key.
-
-    The nonce is the record's number, so a repeated, dropped or reordered record is detected.
-
-    >>> record = RecordCipher(bytes(32)).encrypt(memoryview(b"update"), b"header")
-    >>> RecordCipher(bytes(32)).decrypt(memoryview(record), b"header")
-    b'update'
-    """
-
-    def __init__(self, key: bytes) -> None:
-        self._key, self._num_records = key, 0
-
-    def encrypt(self, data: memoryview, header: bytes) -> bytes:
-        """Encrypt the next record, and authenticate it together with its message's header."""
-        nonce = self._advance()
-        return self._cipher.encrypt(nonce, data, header)
-
-    def decrypt(self, record: memoryview, header: bytes) -> bytes:
-        """Decrypt the next record, or raise ConnectionError if it is not authentic."""
-        nonce = self._advance()
-        try:
-            return self._cipher.decrypt(nonce, record, header)
-        except InvalidTag:
-            raise ConnectionError("a message was modified on the network") from None
-
-    def _advance(self) -> bytes:
-        if self._num_records % RECORDS_PER_KEY == 0:
-            self._key = hmac.digest(self._key, b"next key", "sha256")
-            self._cipher = AESGCM(self._key)
-        self._num_records += 1
-        return self._num_records.to_bytes(12, "big")
+# The lanes. A direct message may be sent while a collective operation runs.
+COLLECTIVE, RESULTS, DIRECT, NCCL_STORE = range(4)
 
 
 class PeerChannel:
-    """One end of a one-way connection. Its methods block, and raise OSError if the peer is lost.
+    """Sends messages among the members of a group, who are numbered in the order of `contacts`.
 
-    The receiver requests each message. Otherwise, a large message for an agent that is still
-    computing would stall the connection, and the kernel would close it as if the agent were silent.
-
-    Args:
-        connection: A connected socket, which the channel takes over.
-        key: The encryption key, or None to send plaintext.
+    Opening a channel takes no round trip. `contacts` maps the members' names to their contacts, and
+    must be equal on all of them. Futures fail with `PeerLost`, which names the peer.
     """
 
-    def __init__(self, connection: socket.socket, key: bytes | None) -> None:
-        self._socket, self._cipher = connection, RecordCipher(key) if key else None
-        self._buffer = memoryview(bytearray())
-        # Closing the descriptor while a thread uses it could send data to an unrelated file.
-        weakref.finalize(self, connection.close).atexit = False
-        connection.settimeout(None)
-        limit_silence(connection)
+    def __init__(self, links: PeerLinks, name: str, contacts: Mapping[str, str], me: str) -> None:
+        self.links, self.contacts = links, tuple(contacts.values())
+        self.rank, self.size = list(contacts).index(me), len(contacts)
+        self.timeout_s: float | None = None  # for which `wait` tolerates that no data moves
+        links.introduce(self.contacts)
+        number = _number(name, *map(key_of, self.contacts))
+        window = window_bytes(self.size - 1)
+        self._talks = self._all_talks = {
+            rank: links.open(contact, number, peer, window)
+            for rank, (peer, contact) in enumerate(contacts.items())
+            if peer != me
+        }
+        self._first_lane = 0
 
-    def send(self, data: memoryview) -> None:
-        """Send a message, and wait until the receiver has requested it."""
-        is_small = len(data) <= SMALL_BYTES
-        if not is_small:
-            self.await_request()
-        self.write(data)
-        if is_small:
-            self.await_request()
+    @property
+    def hosts(self) -> list[str]:
+        """The members' addresses, which show who shares a network interface."""
+        return [host_of(contact) for contact in self.contacts]
 
-    def write(self, data: memoryview) -> None:
-        """Write a message that is small, or that the receiver is about to read."""
-        header = HEADER.pack(len(data))
-        for start in range(0, max(1, len(data)), RECORD_BYTES):
-            part = data[start : start + RECORD_BYTES]
-            record = self._cipher.encrypt(part, header) if self._cipher else part
-            self._socket.sendall(record if start else header + record)
+    def among(self, ranks: Sequence[int]) -> PeerChannel:
+        """Return separate lanes for some members. Closing them closes the whole channel."""
+        part = copy.copy(self)
+        part.contacts = tuple(self.contacts[rank] for rank in ranks)
+        part.rank, part.size = ranks.index(self.rank), len(ranks)
+        part._talks = {i: self._talks[rank] for i, rank in enumerate(ranks) if rank != self.rank}
+        part._first_lane = _number(self._first_lane, *ranks)
+        return part
 
-    def await_request(self) -> None:
-        """Wait until the receiver has requested another message."""
-        self._fill(memoryview(bytearray(1)))
+    def send(self, peer: int, data: memoryview, lane: int = COLLECTIVE) -> Future[None]:
+        """Send a message. Its memory may be changed again once the future is done."""
+        return self._talks[peer].send(data, self._first_lane + lane)
 
-    def request(self) -> None:
-        """Ask for the next message, which the caller must read without delay."""
-        self._socket.sendall(b"\0")
+    def receive(
+        self, peer: int, target: Target = None, lane: int = COLLECTIVE
+    ) -> Future[memoryview]:
+        """Receive a message into a buffer, or into a new one if `target` is a size or None."""
+        return self._talks[peer].receive(target, self._first_lane + lane)
 
-    def read_into(self, target: memoryview) -> None:
-        """Read a requested message that has the size of `target`."""
-        self._read_body(target, self._read_header(len(target)))
-
-    def read(self, max_bytes: int) -> memoryview:
-        """Read a message of unknown size."""
-        self._fill(header := memoryview(bytearray(HEADER.size)))
-        if (size := HEADER.unpack(header)[0]) > max_bytes:
-            raise ConnectionError(f"a message has {size} bytes instead of at most {max_bytes}")
-        self._read_body(message := memoryview(bytearray(size)), bytes(header))
-        return message
-
-    def read_records(self, num_bytes: int) -> Iterator[memoryview]:
-        """Yield a requested message in parts. Each part is overwritten by the next one."""
-        header = self._read_header(num_bytes)
-        for start in range(0, max(1, num_bytes), RECORD_BYTES):
-            size = min(RECORD_BYTES, num_bytes - start)
-            part = self._scratch(size + TAG_BYTES)[:size]
-            self._read_record(part, header)
-            yield part
-
-    def set_timeout(self, timeout_s: float) -> None:
-        """Make a call raise TimeoutError if it receives nothing for this long."""
-        # With `settimeout`, Python would wake up for every packet instead of every record.
-        ms = min(max(1, round(1000 * timeout_s)), 2**31 - 1)
-        timeval = struct.pack("ll", ms // 1000, ms % 1000 * 1000)
-        value = struct.pack("i", ms) if sys.platform == "win32" else timeval
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, value)
+    def wait(self, transfers: Iterable[Future[Any]]) -> None:
+        """Wait for transfers, and raise the first error without waiting for the others."""
+        pending = [each for each in transfers if not each.done() or each.exception()]
+        while pending:
+            before_bytes = self.links.moved_bytes
+            done, waiting = wait(pending, self.timeout_s, FIRST_EXCEPTION)
+            for each in done:
+                each.result()
+            if (pending := list(waiting)) and self.links.moved_bytes == before_bytes:
+                raise TimeoutError("nothing arrived within the time-out")
 
     def close(self) -> None:
-        """Fail the calls that wait at either end. Messages that were written still arrive."""
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-
-    def _read_header(self, num_bytes: int) -> bytes:
-        header = bytearray(HEADER.size)
-        self._fill(memoryview(header))
-        if (size := HEADER.unpack(header)[0]) != num_bytes:
-            raise ConnectionError(f"a message has {size} bytes instead of {num_bytes}")
-        return bytes(header)
-
-    def _read_body(self, target: memoryview, header: bytes) -> None:
-        for start in range(0, max(1, len(target)), RECORD_BYTES):
-            self._read_record(target[start : start + RECORD_BYTES], header)
-
-    def _read_record(self, target: memoryview, header: bytes) -> None:
-        if self._cipher is None:
-            self._fill(target)
-        else:
-            self._fill(record := self._scratch(len(target) + TAG_BYTES))
-            target[:] = self._cipher.decrypt(record, header)
-
-    def _scratch(self, num_bytes: int) -> memoryview:
-        if len(self._buffer) < num_bytes:
-            self._buffer = memoryview(bytearray(num_bytes))
-        return self._buffer[:num_bytes]
-
-    def _fill(self, target: memoryview) -> None:
-        while len(target):
-            try:
-                num_bytes = self._socket.recv_into(target, 0, WAIT_FOR_ALL)
-            except BlockingIOError:
-                raise TimeoutError("nothing arrived within the time-out") from None
-            if not num_bytes:
-                raise ConnectionError("the connection was closed")
-            target = target[num_bytes:]
+        """Fail unfinished transfers here and on the other members. What was sent still arrives."""
+        for talk in self._all_talks.values():
+            talk.close()
 
 
-def limit_silence(connection: socket.socket) -> None:
-    """Make the kernel close a connection once the other machine has been silent for a minute."""
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in TCP_OPTIONS.items():
-        if (option := getattr(socket, name, None)) is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+def _number(*parts: object) -> int:
+    """Return a number that stands for a name, is never 0, and leaves room for lanes."""
+    digest = hashlib.blake2b(repr(parts).encode(), digest_size=8).digest()
+    return int.from_bytes(digest) >> 2 | 1 << 62

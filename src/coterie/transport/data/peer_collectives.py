@@ -11,18 +11,25 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from coterie.transport.data.peer_channel import SMALL_BYTES, PeerChannel
-from coterie.transport.data.peer_group import Combine, PeerGroup, bytes_of, read_and_combine
-from coterie.transport.data.peer_mesh import COLLECTIVE, Route
+from coterie.transport.data.peer_channel import PeerChannel
+from coterie.transport.data.peer_tensors import (
+    Combine,
+    as_vector,
+    bytes_of,
+    combine_serially,
+    receive_slices,
+    slices_of,
+)
 
+SMALL_BYTES = 1 << 14  # that a machine may add to the first exchange
 MAX_CALL_BYTES = 128
 ENTRY = struct.Struct("<III")  # a rank, and the sizes of its call's description and of its payload
-# A collective of this size ends too soon to stall a connection, so it needs no requests.
-EAGER_BYTES = 1 << 21
 
 Parts = Mapping[int, Sequence[Tensor]]  # by peer
 
@@ -32,13 +39,14 @@ class MismatchError(RuntimeError):
 
 
 class Collectives:
-    """Blocking collectives, for one thread at a time. `hosts` names the machine of each rank.
+    """Blocking collectives, for one thread at a time.
 
     The argument `call` describes an operation, and must be equal on all ranks.
     """
 
-    def __init__(self, group: PeerGroup, hosts: Sequence[str]) -> None:
-        self._group, self._rank, self._ranks = group, group.rank, range(group.size)
+    def __init__(self, channel: PeerChannel) -> None:
+        self._channel, self._rank, self._ranks = channel, channel.rank, range(channel.size)
+        hosts = channel.hosts
         self._machines: dict[int, list[int]] = {}  # the ranks of each leader's machine
         for rank, host in enumerate(hosts):
             self._machines.setdefault(hosts.index(host), []).append(rank)
@@ -48,7 +56,6 @@ class Collectives:
         most = max(map(len, self._machines.values()))
         self._small_bytes = SMALL_BYTES - most * (ENTRY.size + MAX_CALL_BYTES)
         self._small_share_bytes = self._small_bytes // most
-        self._is_eager = False
 
     def agree(self, call: str, payload: bytes | memoryview = b"") -> list[memoryview]:
         """Wait for all ranks and return their small payloads, or raise MismatchError."""
@@ -76,7 +83,7 @@ class Collectives:
             for other in others:  # The copy aligns the values.
                 combine(vector, torch.frombuffer(bytearray(other), dtype=vector.dtype))
             return
-        self._begin(call, vector.nbytes)
+        self.agree(call)
         if self._rank != self._leader:
             self._ask_leader([vector], [vector])
             return
@@ -93,7 +100,7 @@ class Collectives:
         self, call: str, output: Tensor, parts: Sequence[Tensor], combine: Combine
     ) -> None:
         """Reduce `parts[j]` of all ranks into the output of rank j."""
-        self._begin(call, sum(part.nbytes for part in parts))
+        self.agree(call)
         if self._rank != self._leader:
             self._ask_leader(parts, [output])
             return
@@ -113,7 +120,7 @@ class Collectives:
             for output, payload in zip(outputs, self.agree(call, bytes_of(vector)), strict=True):
                 bytes_of(output)[:] = payload
             return
-        self._begin(call, sum(output.nbytes for output in outputs))
+        self.agree(call)
         if self._rank != self._leader:
             self._ask_leader([vector], outputs)
             return
@@ -129,14 +136,14 @@ class Collectives:
             if self._rank != root:
                 bytes_of(vector)[:] = payloads[root]
             return
-        self._begin(call, vector.nbytes * len(self._machines))
+        self.agree(call)
         parent, children = self._tree(vector, root)
         self._receive(parent)
         self._send(children)
 
     def reduce(self, call: str, vector: Tensor, root: int, combine: Combine) -> None:
         """Reduce into the root's vector, and leave the other vectors unchanged."""
-        self._begin(call, vector.nbytes * len(self._machines))
+        self.agree(call)
         parent, children = self._tree(vector if self._rank == root else vector.clone(), root)
         self._receive(children, combine)
         self._send(parent)
@@ -156,7 +163,6 @@ class Collectives:
                     raise MismatchError(
                         f"rank {i} sends {sent} bytes, but rank {j} expects {expected} bytes"
                     )
-        self._is_eager = sum(sum(row[:size]) for row in sizes) <= EAGER_BYTES
         if self._rank in inputs and self._rank in outputs:
             _copy(outputs[self._rank], inputs[self._rank])
         outgoing, incoming = (
@@ -166,21 +172,18 @@ class Collectives:
 
     def _share(self, entry: bytes) -> memoryview:
         """Return the concatenated entries of all ranks."""
-        max_bytes = 2 * SMALL_BYTES * len(self._ranks)
+        channel, known = self._channel, memoryview(entry)
         if self._rank != self._leader:
-            self._to(self._leader).write(memoryview(entry))
-            return self._from(self._leader).read(max_bytes)
-        known = memoryview(entry)
+            channel.wait(
+                [channel.send(self._leader, known), reply := channel.receive(self._leader)]
+            )
+            return reply.result()
         near, far = self._followers, self._other_leaders
         for sources, targets in ((near, far), (far, near)):
-            known = memoryview(b"".join([known, *(self._from(j).read(max_bytes) for j in sources)]))
-            for rank in targets:
-                self._to(rank).write(known)
+            channel.wait(receives := [channel.receive(j) for j in sources])
+            known = memoryview(b"".join([known, *(each.result() for each in receives)]))
+            channel.wait([channel.send(j, known) for j in targets])
         return known
-
-    def _begin(self, call: str, num_bytes: int) -> None:
-        self.agree(call)
-        self._is_eager = num_bytes <= EAGER_BYTES
 
     def _by_machine(self, parts: Sequence[Tensor]) -> tuple[Parts, Parts]:
         """Return for each other leader the parts of this machine, and those of its own machine."""
@@ -203,40 +206,34 @@ class Collectives:
         self._receive({self._leader: outputs})
 
     def _exchange(self, outgoing: Parts, incoming: Parts, combine: Combine | None = None) -> None:
-        if outgoing and incoming:
-            sending = self._group.start("sender", lambda: self._send(outgoing))
-            self._receive(incoming, combine)
-            sending.result()
-        else:
-            self._send(outgoing)
-            self._receive(incoming, combine)
-
-    # Both sides order their peers by distance, so no cycle of ranks can wait for each other.
+        """Send and receive at once. With `combine`, all peers' parts go into the same vectors."""
+        channel, size = self._channel, len(self._ranks)
+        pending: list[Future[Any]] = [
+            channel.send(j, each)
+            for j in sorted(outgoing, key=lambda j: (j - self._rank) % size)
+            for each in _slices(outgoing[j])
+        ]
+        sources = sorted(incoming, key=lambda j: (self._rank - j) % size)
+        if combine is None:
+            pending += [channel.receive(j, each) for j in sources for each in _slices(incoming[j])]
+        elif sources:
+            totals, dtype = _slices(incoming[sources[0]]), incoming[sources[0]][0].dtype
+            received = receive_slices(channel, sources, [*map(len, totals)])
+            for total, parts in zip(totals, received, strict=True):
+                vector = torch.frombuffer(total, dtype=dtype)
+                for part in parts:
+                    combine_serially(combine, vector, as_vector(part, dtype))
+        channel.wait(pending)
 
     def _send(self, outgoing: Parts) -> None:
-        for peer in sorted(outgoing, key=lambda j: (j - self._rank) % len(self._ranks)):
-            channel = self._to(peer)
-            if not self._is_eager:
-                channel.await_request()
-            for part in outgoing[peer]:
-                channel.write(bytes_of(part))
+        self._exchange(outgoing, {})
 
     def _receive(self, incoming: Parts, combine: Combine | None = None) -> None:
-        for peer in sorted(incoming, key=lambda j: (self._rank - j) % len(self._ranks)):
-            channel = self._from(peer)
-            if not self._is_eager:
-                channel.request()
-            for part in incoming[peer]:
-                if combine is None:
-                    channel.read_into(bytes_of(part))
-                else:
-                    read_and_combine(channel, part, combine)
+        self._exchange({}, incoming, combine)
 
-    def _to(self, peer: int) -> PeerChannel:
-        return self._group.channel(Route(COLLECTIVE, self._rank, peer))
 
-    def _from(self, peer: int) -> PeerChannel:
-        return self._group.channel(Route(COLLECTIVE, peer, self._rank))
+def _slices(parts: Sequence[Tensor]) -> list[memoryview]:
+    return [each for part in parts for each in slices_of(bytes_of(part))]
 
 
 def _copy(target: Tensor, source: Tensor) -> None:

@@ -14,12 +14,13 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from coterie.transport.data.peer_channel import SMALL_BYTES
+from coterie.transport.data.peer_channel import DIRECT
 from coterie.transport.data.peer_collectives import MismatchError
-from coterie.transport.data.peer_group import PeerGroup, Work, bytes_of
-from coterie.transport.data.peer_mesh import DIRECT, Route
+from coterie.transport.data.peer_group import PeerGroup
+from coterie.transport.data.peer_links import listen
+from coterie.transport.data.peer_tensors import bytes_of
 
-ENVELOPE = struct.Struct("<?QqQ32p")  # whether it is a receipt, number, tag, size and dtype
+ENVELOPE = struct.Struct("<?Qq32p")  # whether it is a receipt, number, tag and dtype
 
 
 @dataclass(eq=False)
@@ -43,24 +44,26 @@ class _Receive:
 
 
 class Mailbox:
-    """Takes over a group's direct channels. Each future yields the rank at the other end."""
+    """Takes over a group's direct lane. Each future yields the rank at the other end."""
 
     def __init__(self, group: PeerGroup) -> None:
         self._group, self._lock, self._numbers = group, threading.RLock(), itertools.count()
         self._messages: list[_Message] = []
         self._receives: list[_Receive] = []
         self._sends: dict[int, dict[int, Future[int]]] = {}  # by peer and number
-        self._lost: set[int] = set()
+        self._envelopes: dict[int, memoryview] = {}  # by peer, until the data follows
+        self._lost: dict[int, BaseException] = {}
 
     def send(self, peer: int, tensor: Tensor, tag: int) -> Future[int]:
         """Send a contiguous tensor."""
         done, data, number = Future[int](), bytes_of(tensor), next(self._numbers)
+        envelope = ENVELOPE.pack(False, number, tag, str(tensor.dtype).encode())
         with self._lock:
             self._listen(peer)
             self._sends[peer][number] = done
             self._fail_hopeless()
-        envelope = ENVELOPE.pack(False, number, tag, len(data), str(tensor.dtype).encode())
-        self._write(peer, envelope, data)
+            for message in (memoryview(envelope), data):
+                self._group.channel.send(peer, message, DIRECT)
         return done
 
     def receive(self, peer: int | None, tensor: Tensor, tag: int) -> Future[int]:
@@ -81,29 +84,23 @@ class Mailbox:
     def _listen(self, peer: int) -> None:
         if peer not in self._sends:
             self._sends[peer] = {}
-            route = Route(DIRECT, peer, self._group.rank)
-            reading = self._group.start(route, functools.partial(self._read_all, route))
-            reading.add_done_callback(lambda _: self._lose(peer))
+            listen(
+                functools.partial(self._group.channel.receive, peer, None, DIRECT),
+                functools.partial(self._read, peer),
+                functools.partial(self._lose, peer),  # The peer may simply have finished.
+            )
 
-    def _read_all(self, route: Route) -> None:
-        try:
-            while True:
-                self._read(route)
-        except OSError:  # The group stays open, because the peer may simply have finished.
-            self._group.channel(route).close()
-            self._group.channel(Route(DIRECT, route.receiver, route.sender)).close()
-
-    def _read(self, route: Route) -> None:
-        channel = self._group.channel(route)
-        is_receipt, number, tag, num_bytes, dtype = ENVELOPE.unpack(channel.read(ENVELOPE.size))
-        if is_receipt:
-            with self._lock:
-                self._sends[route.sender].pop(number).set_result(route.sender)
-            return
-        if num_bytes > SMALL_BYTES:
-            channel.request()
-        message = _Message(route.sender, number, tag, dtype.decode(), channel.read(num_bytes))
+    def _read(self, peer: int, data: memoryview) -> None:
         with self._lock:
+            if (envelope := self._envelopes.pop(peer, None)) is None:
+                is_receipt, number, *_ = ENVELOPE.unpack(data)
+                if is_receipt:
+                    self._sends[peer].pop(number).set_result(peer)
+                else:
+                    self._envelopes[peer] = data
+                return
+            _, number, tag, dtype = ENVELOPE.unpack(envelope)
+            message = _Message(peer, number, tag, dtype.decode(), data)
             if receive := next((each for each in self._receives if each.accepts(message)), None):
                 self._receives.remove(receive)
                 self._deliver(message, receive)
@@ -122,32 +119,22 @@ class Mailbox:
             return
         bytes_of(target)[:] = message.data
         # The receipt is written first, because this process may exit as soon as it has the data.
-        writing = self._write(message.sender, ENVELOPE.pack(True, message.number, 0, 0, b""))
+        receipt = memoryview(ENVELOPE.pack(True, message.number, 0, b""))
+        writing = self._group.channel.send(message.sender, receipt, DIRECT)
         writing.add_done_callback(lambda _: receive.done.set_result(message.sender))
 
-    def _write(self, peer: int, envelope: bytes, data: memoryview | None = None) -> Work:
-        route = Route(DIRECT, self._group.rank, peer)
-
-        def write() -> None:
-            channel = self._group.channel(route)
-            channel.write(memoryview(envelope))
-            if data is not None:
-                if len(data) > SMALL_BYTES:
-                    channel.await_request()
-                channel.write(data)
-
-        return self._group.start(route, write)
-
-    def _lose(self, peer: int) -> None:
+    def _lose(self, peer: int, error: BaseException) -> None:
         with self._lock:
-            self._lost.add(peer)
+            self._lost[peer] = error
             self._fail_hopeless()
 
     def _fail_hopeless(self) -> None:
-        hopeless = [each.done for each in self._receives if each.senders <= self._lost]
-        self._receives = [each for each in self._receives if not each.senders <= self._lost]
-        for peer in self._lost:
-            hopeless += self._sends[peer].values()
+        lost = self._lost.keys()
+        hopeless = [(each.done, each.senders) for each in self._receives if each.senders <= lost]
+        self._receives = [each for each in self._receives if not each.senders <= lost]
+        for peer in lost:
+            hopeless += [(done, {peer}) for done in self._sends[peer].values()]
             self._sends[peer].clear()
-        for done in hopeless:
-            done.set_exception(ConnectionError("the connection was closed"))
+        for done, peers in hopeless:
+            problems = "; ".join(str(self._lost[peer]) for peer in peers)
+            done.set_exception(ConnectionError(problems or "there is no other rank"))

@@ -20,8 +20,11 @@ from torch import Tensor, nn
 from coterie.errors import Aborted, JobError
 from coterie.model_split import max_in_flight
 from coterie.transport.control.channel import Inbox
-from coterie.transport.data.peer_group import PeerGroup, Work
-from coterie.transport.data.process_group import GroupBuilder, await_work
+from coterie.transport.data.peer_channel import PeerChannel
+from coterie.transport.data.peer_group import Work
+from coterie.transport.data.peer_links import PeerLinks
+from coterie.transport.data.peer_tensors import bytes_of
+from coterie.transport.data.process_group import await_work
 from coterie.transport.data.stage_passes import StagePasses
 
 HEADER_LENGTH = 128  # integers that announce the tensors for the next stage
@@ -43,46 +46,42 @@ WaitContext = Callable[[], AbstractContextManager[None]]  # entered while a stag
 class PipelineTransport:
     """The pipeline of one worker group, interruptible by an urgent message.
 
-    `address` is the interface on which other agents reach this one. `while_waiting` is entered
-    while the stage waits for others.
+    `while_waiting` is entered while the stage waits for others.
 
     >>> from coterie.transport.control.channel import Inbox
-    >>> transport = PipelineTransport("127.0.0.1", Inbox())
+    >>> transport = PipelineTransport(links := PeerLinks("127.0.0.1"), Inbox())
     >>> ones = torch.ones(2, 1)
     >>> transport.compute_gradients(nn.Linear(1, 1), ones, ones, nn.MSELoss(), 2)
     Traceback (most recent call last):
     coterie.errors.Aborted: there is no pipeline
+    >>> links.close()
     """
 
     def __init__(
-        self,
-        address: str,
-        inbox: Inbox,
-        while_waiting: WaitContext = nullcontext,
-        encrypts: bool = True,
-        coordinator_host: str = "",
+        self, links: PeerLinks, inbox: Inbox, while_waiting: WaitContext = nullcontext
     ) -> None:
-        self._inbox, self._while_waiting = inbox, while_waiting
-        self._builder = GroupBuilder(address, inbox, encrypts, coordinator_host)
-        self._group: PeerGroup | None = None
+        self._links, self._inbox, self._while_waiting = links, inbox, while_waiting
+        self._channel: PeerChannel | None = None  # of all agents, whose pipelines may change
+        self._group: PeerChannel | None = None
+        self._group_version: int | None = None
         self.waited_s = 0.0  # for other stages, in the last batch
 
     def form(
-        self, group_version: int, worker_group: tuple[str, ...], me: str, store_endpoint: str
+        self,
+        group_version: int,
+        worker_group: tuple[str, ...],
+        me: str,
+        contacts: Mapping[str, str],
     ) -> None:
-        """Build the pipeline, with the agents' order as the order of stages.
+        """Build the pipeline, with the agents' order as the order of stages, without waiting.
 
-        `store_endpoint` is an address store's, which may serve other groups too. Raises Aborted if
-        an agent does not connect.
+        `contacts` holds all agents of the membership.
         """
-        self.leave()
-        self._group = self._builder.build(
-            store_endpoint,
-            f"pipeline-{group_version}-{worker_group[0]}",
-            worker_group,
-            me,
-            f"the pipeline of group {group_version} was not formed",
-        )
+        if self._channel is None or group_version != self._group_version:
+            self.leave()
+            self._channel = PeerChannel(self._links, f"pipelines {group_version}", contacts, me)
+            self._group_version = group_version
+        self._group = self._channel.among([*map(list(contacts).index, worker_group)])
 
     def compute_gradients(
         self, stage: nn.Module, inputs: Any, targets: Any, loss: LossFunction, micro_batches: int
@@ -190,7 +189,7 @@ class _StageBatch:
 class _StageLink:
     """Exchanges tensors with the neighbouring stages. Sending never waits, to avoid deadlocks."""
 
-    def __init__(self, group: PeerGroup, inbox: Inbox, while_waiting: WaitContext) -> None:
+    def __init__(self, group: PeerChannel, inbox: Inbox, while_waiting: WaitContext) -> None:
         self._group, self._inbox, self._while_waiting = group, inbox, while_waiting
         self.index, self.size = group.rank, group.size
         self.is_first, self.is_last = self.index == 0, self.index == self.size - 1
@@ -247,15 +246,15 @@ class _StageLink:
 
     def _receive(self, peer: int, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
         buffer = torch.empty(shape, dtype=dtype, device="cpu")
-        await_work(self._group.receive(peer, buffer), self._inbox)
+        await_work(self._group.receive(peer, bytes_of(buffer)), self._inbox)
         return buffer
 
     def send(self, peer: int, value: Tensor) -> None:
-        """Start sending a tensor. `flush` waits until it is delivered."""
-        self._in_flight.append(self._group.send(peer, value.detach().cpu().contiguous()))
+        """Start sending a tensor. `flush` waits until it has left."""
+        self._in_flight.append(self._group.send(peer, bytes_of(value.detach().cpu().contiguous())))
 
     def flush(self) -> None:
-        """Wait until everything is delivered."""
+        """Wait until everything has left."""
         sent, self._in_flight = self._in_flight, []
         for work in sent:
             self._wait(partial(await_work, work, self._inbox))

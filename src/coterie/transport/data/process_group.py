@@ -1,36 +1,39 @@
-"""The peer-to-peer transport: process groups that are rebuilt when the membership changes.
+"""The peer-to-peer transport: groups that are rebuilt on lasting links when the membership changes.
 
-Tensors travel through main memory, except that NCCL sums them if each agent has its own GPU. No
-call has a time limit. Calls wait on the agent's inbox instead, so the coordinator can interrupt
-them when an agent dies, even if the operating system has not noticed. The shape suffix N stands for
-the values of a vector.
+Tensors travel through main memory, except that NCCL sums them if each agent has its own GPU. The
+shape suffix N stands for the values of a vector.
 
-A time limit would be wrong, because a large model may take hours over a slow link, and an agent may
-compute for a long time before it takes part. The kernel closes connections to silent machines.
+No call has a time limit, because a large model may take hours over a slow link, and an agent may
+compute for a long time before it takes part. A wait ends when the peer's machine has been silent,
+or when the coordinator puts an urgent message into the agent's inbox.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from coterie.errors import Aborted
-from coterie.machine.addresses import peer_endpoint
+from coterie.errors import Aborted, PeerUnreachable
+from coterie.machine.addresses import host_of, peer_endpoint
+from coterie.machine.host_copies import copy_from_host, start_copy_to_host, to_device
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
+from coterie.transport.data.peer_channel import DIRECT, NCCL_STORE, PeerChannel
 from coterie.transport.data.peer_group import PeerGroup, Work
-from coterie.transport.data.peer_mesh import CONNECT_TIMEOUT_S, Contact, MeshListener
+from coterie.transport.data.peer_links import PeerLinks
+from coterie.transport.data.peer_streams import PeerSilent
+from coterie.transport.data.peer_tensors import bytes_of
 
-GATHER_POLL_S = 1.0  # after which an abandoned wait for agents ends
+NCCL_POLL_S = 0.5  # between two checks of a sum that NCCL has not finished
 
 
 class PeerToPeerTransport:
@@ -43,38 +46,36 @@ class PeerToPeerTransport:
     def __init__(
         self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
     ) -> None:
-        self._address, self._inbox = address, inbox
-        self._builder = GroupBuilder(address, inbox, encrypts, coordinator_host)
-        self.store_endpoint = AddressStoreServer(address).endpoint
+        self._inbox, self.coordinator_host = inbox, coordinator_host
+        self.links = PeerLinks(address, encrypts, coordinator_host)
         self._membership: _Membership | None = None
-        self._groups: dict[tuple[str, ...], PeerGroup] = {}  # by agents
         self._nccl_groups: dict[tuple[str, ...], NcclGroup | None] = {}  # None: they cannot use it
+        self._nccl_store: AddressStoreServer | None = None
         self._can_use_nccl = c10d.is_nccl_available()
         self.sent_bytes = 0  # before any overhead of the collective operations
+
+    @property
+    def contact(self) -> str:
+        """What the other agents need to connect to this one."""
+        return self.links.contact
 
     def form(
         self,
         group_version: int,
         members: tuple[str, ...],
         me: str,
-        store_endpoint: str,
+        contacts: tuple[str, ...],
         devices: tuple[str, ...] = (),
     ) -> None:
-        """Build a group, or raise Aborted if an agent does not connect.
+        """Build a group without waiting for its agents. Each version can be built only once.
 
         `devices` are the IDs of the agents' devices, which determine whether NCCL is used.
         """
         self.leave()
-        prefix = f"group-{group_version}"
-        group = self._builder.build(
-            store_endpoint, prefix, members, me, f"group {group_version} was not formed"
-        )
-        self._membership = _Membership(prefix, members, me, store_endpoint, devices)
-        self._groups = {members: group}
-
-    def connect_spare_store(self, endpoint: str) -> None:
-        """Connect in the background to the store that is used if the current one is lost."""
-        self._builder.connect_in_background(endpoint)
+        name, by_member = f"group {group_version}", dict(zip(members, contacts, strict=True))
+        self.links.introduce(contacts, replaces=True)
+        channel = call_or_abort(lambda: PeerChannel(self.links, name, by_member, me))
+        self._membership = _Membership(name, members, devices, {members: PeerGroup(channel)})
 
     def all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Tensor:
         """Sum the agents' vectors in place. The result is bitwise identical on all of them."""
@@ -86,9 +87,11 @@ class PeerToPeerTransport:
         nccl_group = self._nccl_group(vector_N, among) if vector_N.is_cuda else None
         self.sent_bytes += vector_N.nbytes
         if nccl_group is not None:
-            return call_or_abort(lambda: nccl_group.allreduce([vector_N]))
-        buffer_N = _in_main_memory(vector_N)
-        return _InPlace(self._group(among).all_reduce(buffer_N), buffer_N, vector_N)
+            return _OnGpus(
+                call_or_abort(lambda: nccl_group.allreduce([vector_N])), nccl_group, among
+            )
+        group, copy = self._group(among), start_copy_to_host(vector_N)
+        return _InPlace(group.all_reduce(copy.buffer, copy.wait), copy.buffer, vector_N)
 
     def stream_all_reduce(self) -> AllReduceStream:
         """Return a stream that starts several sums one by one and waits for all at the end."""
@@ -115,36 +118,46 @@ class PeerToPeerTransport:
         return received_N
 
     def send(self, peer: str, vector_N: Tensor) -> None:
-        """Send a vector to one agent."""
+        """Send a vector to one agent, which may receive it later."""
         await_work(self._start_send(peer, vector_N), self._inbox)
 
     def receive(self, peer: str, into_N: Tensor) -> Tensor:
         """Receive a vector of known length from one agent, in place."""
-        buffer_N = _in_main_memory(into_N)
-        self.wait(_InPlace(self._group(()).receive(self._rank(peer), buffer_N), buffer_N, into_N))
+        is_usable = into_N.is_cpu and into_N.is_contiguous()
+        buffer_N = (
+            into_N if is_usable else torch.empty(into_N.shape, dtype=into_N.dtype, device="cpu")
+        )
+        receiving = self._group(()).channel.receive(self._rank(peer), bytes_of(buffer_N), DIRECT)
+        self.wait(_InPlace(receiving, buffer_N, into_N))
         return into_N
 
-    def wait(self, work: NcclWork | _InPlace) -> None:
+    def wait(self, work: _OnGpus | _InPlace) -> None:
         """Wait for a collective operation that was started, or raise Aborted if it fails."""
-        if isinstance(work, _InPlace):
-            await_work(work.work, self._inbox)
-            if work.buffer is not work.target:
-                work.target.detach().copy_(work.buffer.detach())
-        elif not work.done.query():
-            call_interruptibly(work.done.synchronize, self._inbox, "the membership has changed")
+        if isinstance(work, _OnGpus):
+            self._await_nccl(work)
+            return
+        await_work(work.work, self._inbox)
+        if work.buffer is not work.target:
+            copy_from_host(work.target, work.buffer.detach())
 
     def leave(self) -> None:
         """Close the groups, which aborts the agents that still wait for this one."""
         for nccl_group in filter(None, self._nccl_groups.values()):
             nccl_group.abort()
         self._nccl_groups = {}
-        groups, self._groups, self._membership = list(self._groups.values()), {}, None
-        for group in groups:
+        membership, self._membership = self._membership, None
+        for group in list(membership.groups.values()) if membership else ():
             group.close()
+
+    def close(self, delivers: bool = True) -> None:
+        """Leave the group and disconnect, by default once the others have what was sent."""
+        self.leave()
+        self.links.close(delivers)
 
     def _start_send(self, peer: str, vector_N: Tensor) -> Work:
         self.sent_bytes += vector_N.nbytes
-        return self._group(()).send(self._rank(peer), _in_main_memory(vector_N))
+        data = bytes_of(_in_main_memory(vector_N))
+        return self._group(()).channel.send(self._rank(peer), data, DIRECT)
 
     def _exchange(
         self, outgoing: list[Tensor], among: tuple[str, ...], device: torch.device
@@ -152,7 +165,7 @@ class PeerToPeerTransport:
         group = self._group(among)
         incoming = [torch.empty_like(outgoing[group.rank]) for _ in outgoing]
         await_work(group.all_to_all(outgoing, incoming), self._inbox)
-        return [part.to(device) for part in incoming]
+        return [to_device(part, device) for part in incoming]
 
     def _require_membership(self) -> _Membership:
         if self._membership is None:
@@ -164,17 +177,11 @@ class PeerToPeerTransport:
 
     def _group(self, among: tuple[str, ...]) -> PeerGroup:
         """Return the group of all agents or of those in `among`, and build it on first use."""
-        prefix, members, me, store_endpoint, _ = self._require_membership()
+        _, members, _, groups = self._require_membership()
         participants = _participants(members, among)
-        groups = self._groups  # An abandoned thread must not add to a later membership.
         if participants not in groups:
-            groups[participants] = self._builder.build(
-                store_endpoint,
-                "/".join((prefix, *participants)),
-                participants,
-                me,
-                f"the group of {', '.join(participants)} was not formed",
-            )
+            ranks = [*map(members.index, participants)]
+            groups[participants] = PeerGroup(groups[members].channel.among(ranks))
         return groups[participants]
 
     def _nccl_group(self, vector_N: Tensor, among: tuple[str, ...]) -> NcclGroup | None:
@@ -191,19 +198,22 @@ class PeerToPeerTransport:
 
     def _connect_nccl(self, participants: tuple[str, ...], probe: Tensor) -> NcclGroup | None:
         """Connect an NCCL group. If that fails on any agent, all of them return None."""
-        prefix, _, me, store_endpoint, _ = self._require_membership()
         if not self._do_all(self._can_use_nccl, participants):  # one may have failed before
             return None
-        group, rank = NcclGroup(self._address), participants.index(me)
+        prefix = "/".join((self._require_membership().name, *participants))
+        rank, endpoint = self._group(participants).rank, self._share_store(participants)
+        group = NcclGroup(host_of(self.contact))
 
-        def connect(store: Any) -> None:
-            own_store = c10d.PrefixStore("/".join((prefix, "nccl", *participants)), store)
-            group.connect(own_store, rank, len(participants), probe)
+        def connect() -> None:
+            target = peer_endpoint(endpoint, self.coordinator_host)
+            group.store = AddressStore(target, timedelta(seconds=nccl.CONNECT_TIMEOUT_S))
+            group.connect(c10d.PrefixStore(prefix, group.store), rank, len(participants), probe)
 
         try:
-            self._builder.connect(
-                store_endpoint, connect, "a GPU did not connect", nccl.CONNECT_TIMEOUT_S
-            )
+            connecting = _in_thread(connect, self._inbox)
+            if not self._inbox.wait(connecting.done, nccl.CONNECT_TIMEOUT_S):
+                raise Aborted("a GPU did not connect")
+            call_or_abort(connecting.result)
         except Aborted as error:
             group.abort()
             if self._inbox.has_urgent():
@@ -211,6 +221,44 @@ class PeerToPeerTransport:
             print(f"NCCL failed, so GPUs use main memory: {error}", file=sys.stderr, flush=True)
             self._can_use_nccl = False
         return group if self._do_all(self._can_use_nccl, participants) else None
+
+    def _share_store(self, participants: tuple[str, ...]) -> str:
+        """Return the endpoint of the first participant's store, in which NCCL's ranks meet."""
+        channel, address = self._group(participants).channel, host_of(self.contact)
+        if channel.rank:
+            await_work(receiving := channel.receive(0, None, NCCL_STORE), self._inbox)
+            return bytes(receiving.result()).decode()
+        if self._nccl_store is None or host_of(self._nccl_store.endpoint) != address:
+            self._nccl_store = call_or_abort(lambda: AddressStoreServer(address))
+        assert self._nccl_store is not None
+        for rank in range(1, channel.size):
+            channel.send(rank, memoryview(self._nccl_store.endpoint.encode()), NCCL_STORE)
+        return self._nccl_store.endpoint
+
+    def _await_nccl(self, started: _OnGpus) -> None:
+        """Wait for a sum on the GPU. NCCL itself would wait forever for a silent agent."""
+        if not started.work.done.query():
+            finished = _in_thread(started.work.done.synchronize, self._inbox)
+            while not self._inbox.wait(finished.done, NCCL_POLL_S):
+                if self._inbox.has_urgent():
+                    raise Aborted("the membership has changed")
+                call_or_abort(started.group.raise_if_failed)
+                self._check_peers(started.among)
+            call_or_abort(finished.result)
+        call_or_abort(started.group.raise_if_failed)  # A sum that was aborted ends too.
+
+    def _check_peers(self, among: tuple[str, ...]) -> None:
+        """Raise Aborted if the link to one of these agents has broken."""
+        channel = self._group(among).channel
+        names = _participants(self._require_membership().members, among)
+        peers = [j for j in range(channel.size) if j != channel.rank]
+        for name, echo in {
+            names[j]: self.links.echo(channel.contacts[j], 0) for j in peers
+        }.items():
+            try:
+                await_work(echo, self._inbox)
+            except PeerUnreachable:
+                raise PeerUnreachable(name) from None
 
     def _do_all(self, can_do: bool, participants: tuple[str, ...]) -> bool:
         """Return whether `can_do` is true on all of these agents."""
@@ -220,19 +268,26 @@ class PeerToPeerTransport:
 class _InPlace(NamedTuple):
     """An operation on a buffer in main memory, whose result belongs in `target`."""
 
-    work: Work
+    work: Future[Any]
     buffer: Tensor
     target: Tensor
 
 
-class _Membership(NamedTuple):
-    """The facts that are needed to build a subgroup."""
+class _OnGpus(NamedTuple):
+    """A sum that NCCL computes."""
 
-    prefix: str
+    work: NcclWork
+    group: NcclGroup
+    among: tuple[str, ...]
+
+
+class _Membership(NamedTuple):
+    """The current group. An abandoned thread may add a subgroup to it, but not to a later one."""
+
+    name: str
     members: tuple[str, ...]
-    me: str
-    store_endpoint: str
     devices: tuple[str, ...]
+    groups: dict[tuple[str, ...], PeerGroup]  # by agents
 
 
 class AllReduceStream:
@@ -259,10 +314,10 @@ def _participants(members: tuple[str, ...], among: tuple[str, ...]) -> tuple[str
 
 
 def _in_main_memory(tensor: Tensor) -> Tensor:
-    return tensor.cpu().contiguous()
+    return start_copy_to_host(tensor).wait()
 
 
-def await_work(work: Work, inbox: Inbox) -> None:
+def await_work(work: Future[Any], inbox: Inbox) -> None:
     """Wait for an operation, and raise Aborted if it fails or an urgent message arrives first."""
     if not work.done():
         work.add_done_callback(lambda _: inbox.notify())
@@ -271,116 +326,27 @@ def await_work(work: Work, inbox: Inbox) -> None:
     call_or_abort(work.result)
 
 
-class GroupBuilder:
-    """Builds process groups, and keeps the connections to their address stores.
-
-    `address` is the interface on which other agents reach this one.
-    """
-
-    def __init__(
-        self, address: str, inbox: Inbox, encrypts: bool = True, coordinator_host: str = ""
-    ) -> None:
-        self._address, self._inbox, self._encrypts = address, inbox, encrypts
-        self._coordinator_host = coordinator_host
-        self._stores: dict[str, AddressStore] = {}  # free connections, by endpoint
-        self._opened_stores: list[AddressStore] = []  # torch does not keep them alive
-
-    def connect_in_background(self, endpoint: str) -> None:
-        """Connect to a store that a later group may need."""
-        if endpoint and endpoint not in self._stores:
-            threading.Thread(target=self._try_to_connect, args=(endpoint,), daemon=True).start()
-
-    def _try_to_connect(self, endpoint: str) -> None:
-        with suppress(RuntimeError):  # `build` connects again, and reports
-            self._stores[endpoint] = self._connect_store(endpoint)
-
-    def _connect_store(self, endpoint: str) -> AddressStore:
-        target = peer_endpoint(endpoint, self._coordinator_host)
-        store = AddressStore(target, timedelta(seconds=CONNECT_TIMEOUT_S))
-        self._opened_stores.append(store)
-        return store
-
-    def build(
-        self, endpoint: str, prefix: str, members: tuple[str, ...], me: str, abort_reason: str
-    ) -> PeerGroup:
-        """Build a group whose agents meet in a store under `prefix`, or raise Aborted."""
-
-        def interruptibly(call: Callable[[], Any]) -> Any:
-            return call_interruptibly(call, self._inbox, abort_reason)
-
-        rank, keys = members.index(me), [f"{prefix}/contact/{name}" for name in members]
-        listener = call_or_abort(
-            lambda: MeshListener(self._address, self._encrypts, self._coordinator_host)
-        )
-
-        def connect() -> PeerGroup:
-            contacts = [Contact.model_validate_json(store.get(key)) for key in keys]
-            return PeerGroup(rank, len(members), listener.connect(contacts, rank))
-
-        with closing(listener), self._connected(endpoint, abort_reason) as store:
-            interruptibly(lambda: store.set(keys[rank], listener.contact.model_dump_json()))
-            while not interruptibly(lambda: _are_present(store, keys)):
-                continue
-            group: PeerGroup = interruptibly(connect)
-            return group
-
-    def connect(
-        self, endpoint: str, call: Callable[[Any], None], abort_reason: str, timeout_s: float
-    ) -> None:
-        """Run a function that connects agents through a store. Raise Aborted after the time-out."""
-        with self._connected(endpoint, abort_reason) as store:
-            call_interruptibly(lambda: call(store), self._inbox, abort_reason, timeout_s)
-
-    @contextmanager
-    def _connected(self, endpoint: str, abort_reason: str) -> Iterator[Any]:
-        """Lend a connection to a store. It is reused only if no call on it was abandoned."""
-        store = self._stores.pop(endpoint, None)  # an abandoned call keeps it locked
-        if store is None:
-            store = call_interruptibly(
-                lambda: self._connect_store(endpoint), self._inbox, abort_reason
-            )
-        yield store
-        self._stores[endpoint] = store
-
-
-def _are_present(store: Any, keys: list[str]) -> bool:
-    """Return whether all agents have arrived to form the group. Some may still be computing."""
-    try:
-        store.wait(keys, timedelta(seconds=GATHER_POLL_S))
-    except c10d.DistStoreError:
-        return False
-    return True
-
-
 def call_or_abort(call: Callable[[], Any]) -> Any:
-    """Return a call's result, or raise Aborted if a socket or torch reports a lost peer."""
+    """Return a call's result, or raise Aborted if a link or torch reports a lost peer."""
     try:
         return call()
+    except PeerSilent as error:
+        raise PeerUnreachable(error.peer) from error
     except (OSError, RuntimeError) as error:
         raise Aborted(f"an agent has left: {str(error).splitlines()[0]:.120}") from error
 
 
-def call_interruptibly(
-    call: Callable[[], Any], inbox: Inbox, abort_reason: str, timeout_s: float | None = None
-) -> Any:
-    """Run a blocking call in a thread, and return its result.
-
-    Raises Aborted if an urgent message arrives first, or after the time-out. The call then
-    continues in its thread until a connection closes.
-    """
-    results: list[tuple[Any, Exception | None]] = []
+def _in_thread(call: Callable[[], object], inbox: Inbox) -> Work:
+    """Start a blocking call, which may be abandoned, and wake the inbox when it has ended."""
+    work: Work = Future()
 
     def run() -> None:
         try:
-            results.append((call_or_abort(call), None))
-        except Exception as error:  # raised in the caller's thread
-            results.append((None, error))
+            call()
+            work.set_result(None)
+        except Exception as error:
+            work.set_exception(error)
         inbox.notify()
 
     threading.Thread(target=run, daemon=True).start()
-    if not inbox.wait(lambda: bool(results), timeout_s):
-        raise Aborted(abort_reason)
-    value, error = results[0]
-    if error is not None:
-        raise error
-    return value
+    return work

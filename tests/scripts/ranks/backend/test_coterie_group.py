@@ -1,7 +1,6 @@
 """The operations of Coterie's backend. Threads are the ranks, and loopback addresses the hosts."""
 
 import gc
-import socket
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -16,7 +15,7 @@ from coterie.scripts.ranks.backend import staging
 from coterie.scripts.ranks.backend.group import CoterieGroup
 from coterie.scripts.ranks.backend.session import Session
 from coterie.transport.data.peer_channel import PeerChannel
-from coterie.transport.data.peer_mesh import MeshListener
+from coterie.transport.data.peer_links import PeerLinks
 
 SOON, PATIENT = timedelta(milliseconds=20), timedelta(minutes=1)
 
@@ -28,12 +27,12 @@ def on_all(items, call):
 
 @pytest.fixture
 def connect():
-    opened = []
+    opened, all_links = [], []
 
     def connect(hosts):
         def create(rank, host):
-            listener = MeshListener(f"127.0.0.{host}", True)
-            return CoterieGroup(Session(listener, store, rank, len(hosts), PATIENT), store)
+            all_links.append(links := PeerLinks(f"127.0.0.{host}"))
+            return CoterieGroup(Session(links, store, rank, len(hosts), PATIENT), store)
 
         store = dist.HashStore()
         opened.extend(groups := on_all(hosts, create))
@@ -42,6 +41,8 @@ def connect():
     yield connect
     for group in opened:
         group.abort()
+    for links in all_links:
+        links.close(delivers=False)
 
 
 def rooted(root, op=ReduceOp.SUM):
@@ -214,35 +215,20 @@ def test_a_monitored_barrier_names_the_missing_ranks(connect):
         connect("112")[0].monitored_barrier(SOON)
 
 
-@pytest.mark.parametrize(("hosts", "is_readable"), [("11", True), ("12", False)])
-def test_bytes_between_hosts_are_encrypted(connect, monkeypatch, hosts, is_readable):
-    groups, sent, sendall = connect(hosts), [], socket.socket.sendall
-    monkeypatch.setattr(
-        socket.socket, "sendall", lambda s, b: (sent.append(bytes(b)), sendall(s, b))
-    )
-
-    def run(rank, group):
-        for repeats in (1, 9000):
-            secret = torch.frombuffer(bytearray(b"a private gradient" * repeats), dtype=torch.uint8)
-            group.allreduce(secret, ReduceOp.MAX).wait()
-            (group.recv if rank else group.send)([secret], 1 - rank).wait()
-
-    on_all(groups, run)
-    assert (b"a private gradient" in b"".join(sent)) == is_readable
-
-
 @pytest.mark.parametrize(("length", "num_messages"), [(1, 2), (100_000, 6)])
 def test_further_ranks_add_no_messages_between_hosts(connect, monkeypatch, length, num_messages):
-    crossings, write = [], PeerChannel.write
-    monkeypatch.setattr(
-        PeerChannel, "write", lambda c, data: (crossings.append(bool(c._cipher)), write(c, data))
-    )
-    monkeypatch.delattr(PeerChannel, "request")
+    crossings, send = [], PeerChannel.send
+
+    def counted(channel, peer, *args):
+        crossings.append(channel.hosts[peer] != channel.hosts[channel.rank])
+        return send(channel, peer, *args)
+
+    monkeypatch.setattr(PeerChannel, "send", counted)
     on_all(connect("11122"), lambda _, group: group.allreduce(torch.ones(length)).wait())
     assert sum(crossings) == num_messages
 
 
-def test_tensors_and_descriptors_are_released_without_the_garbage_collector(connect, request):
+def test_tensors_are_released_without_the_garbage_collector(connect, request):
     def run(rank, group):
         group.allreduce(tensor := torch.ones(9000)).get_future().wait()
         (group.recv if rank else group.send)([tensor], 1 - rank).wait()
@@ -252,7 +238,3 @@ def test_tensors_and_descriptors_are_released_without_the_garbage_collector(conn
     gc.disable()
     request.addfinalizer(gc.enable)
     assert [ref() for ref in on_all(connect("12"), run)] == [None, None]
-    groups = connect("112")
-    sockets = [each._socket for each in groups[0]._session._peers._channels.values()]
-    groups[0].shutdown()
-    assert [each.fileno() for each in sockets] == [-1] * 8

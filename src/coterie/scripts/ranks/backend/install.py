@@ -23,9 +23,10 @@ from coterie.scripts.ranks.backend.work import run_callbacks_in_order
 from coterie.scripts.ranks.contract import RankNetwork
 from coterie.transport.data.address_store import AddressStore
 from coterie.transport.data.nccl import c10d, interface_of
-from coterie.transport.data.peer_mesh import MeshListener
+from coterie.transport.data.peer_links import PeerLinks
 
 LOOPBACK = "127.0.0.1"
+SILENCE_S = 60.0  # All ranks restart when one is lost, so waiting out an outage is cheaper.
 FAKE = "fake"  # PyTorch's backend for tracing, which does not communicate
 
 Arguments = dict[str, Any]
@@ -61,6 +62,7 @@ class _GroupFactory:
         self._address = LOOPBACK if network.is_one_machine else network.address
         self._num_worlds = 0  # PyTorch reuses the names of groups after `destroy_process_group`.
         self._connection: AddressStore | None = None
+        self._links: PeerLinks | None = None
         self._sessions: weakref.WeakSet[Session] = weakref.WeakSet()
         self.device_types = list(dict.fromkeys(("cpu", *network.device_types)))
 
@@ -96,14 +98,18 @@ class _GroupFactory:
     def connect(self, store: Any, rank: int, size: int, timeout: timedelta) -> CoterieGroup:
         """Create a group of Coterie's backend."""
         network = self._network
-        listener = MeshListener(self._address, network.encrypts, network.coordinator_host)
-        self._sessions.add(session := Session(listener, store, rank, size, timeout))
+        self._links = self._links or PeerLinks(
+            self._address, network.encrypts, network.coordinator_host, SILENCE_S
+        )
+        self._sessions.add(session := Session(self._links, store, rank, size, timeout))
         return CoterieGroup(session, store)
 
     def close(self) -> None:
-        """Close the groups that the script has not destroyed."""
+        """Close the groups that the script has not destroyed, and disconnect."""
         for session in list(self._sessions):
             session.close()
+        if self._links is not None:
+            self._links.close(delivers=False)
 
     def _replace_backend(self, arguments: Arguments) -> None:
         backend = choose_backend(self._network, arguments.get("backend"), c10d.is_nccl_available())

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from coterie.transport.data.peer_collectives import Collectives
-from coterie.transport.data.peer_group import Combine
+from coterie.transport.data.peer_tensors import Combine
 
 COMBINE: dict[str, Combine] = {
     "SUM": Tensor.add_,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import copy
 import functools
 import os
+import secrets
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -17,10 +17,11 @@ import torch.distributed as dist
 
 from coterie.scripts.ranks.backend.staging import Staging
 from coterie.scripts.ranks.backend.work import CoterieWork
+from coterie.transport.data.peer_channel import PeerChannel
 from coterie.transport.data.peer_collectives import Collectives, MismatchError
 from coterie.transport.data.peer_group import PeerGroup
+from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_mailbox import Mailbox
-from coterie.transport.data.peer_mesh import COLLECTIVE, Contact, MeshListener, Route
 
 REMEDIES = {
     MismatchError: "Make all ranks call matching operations in the same order.",
@@ -33,24 +34,18 @@ class Session:
     """Connects to the other ranks of a group. After one failure, all operations fail."""
 
     def __init__(
-        self, listener: MeshListener, store: Any, rank: int, size: int, timeout: timedelta
+        self, links: PeerLinks, store: Any, rank: int, size: int, timeout: timedelta
     ) -> None:
         self.rank, self.size, self.timeout_s = rank, size, timeout.total_seconds()
-        with closing(listener):
-            contacts = self._meet(listener.contact, store, timeout)
-            try:
-                self._peers = PeerGroup(rank, size, listener.connect(contacts, rank))
-            except OSError as error:
-                raise dist.DistNetworkError(
-                    f"Rank {rank} could not connect to the other ranks ({error}). Allow TCP "
-                    "connections between all machines, or use `--script-mode shared-batches`."
-                ) from error
-        self.collectives = Collectives(self._peers, [contact.host for contact in contacts])
+        name, contacts = self._meet(links.contact, store, timeout)
+        by_name = {f"rank {j}": contact for j, contact in enumerate(contacts)}
+        self._peers = PeerGroup(PeerChannel(links, name, by_name, f"rank {rank}"))
+        self._await_connections(links, contacts)
+        self.collectives = Collectives(self._peers.channel)
         self.mailbox = Mailbox(self._peers)
         self.recorded: list[CoterieWork] | None = None  # collects new operations if it is a list
         self._pid = os.getpid()
         self._failure: Exception | None = None
-        self._applied_timeout_s: float | None = None
         self._sends: set[Future[int]] = set()
         self._unfinished: dict[CoterieWork, Staging] = {}
 
@@ -71,11 +66,11 @@ class Session:
         timeout_s = own_s if own_s > 0 else self.timeout_s
 
         def transfer() -> None:
-            self._apply_timeout(timeout_s)
+            self._peers.channel.timeout_s = timeout_s
             with torch.inference_mode():  # Only this mode may write to every kind of tensor.
                 run()
 
-        work = self._work(call, running := self._peers.start(COLLECTIVE, transfer), staging, None)
+        work = self._work(call, running := self._peers.start(transfer), staging, None)
         if staging.is_thread_safe:
             self._unfinished[work] = staging
             running.add_done_callback(lambda _: self._unfinished.pop(work))
@@ -111,8 +106,9 @@ class Session:
             return
         try:
             if not (aborts or sys.exception() or hasattr(sys, "last_value")):
-                wait([self._peers.start(COLLECTIVE, lambda: None)])
+                wait([self._peers.start(lambda: None)])
                 wait(self._sends.copy(), self.timeout_s)
+                self._peers.channel.links.flush(self._peers.channel.contacts)
         finally:
             self._failure = self._failure or RuntimeError(
                 "The process group was destroyed. Create a new one."
@@ -126,10 +122,11 @@ class Session:
             if staging.writes_to(tensor):
                 work.wait()
 
-    def _meet(self, contact: Contact, store: Any, timeout: timedelta) -> list[Contact]:
+    def _meet(self, contact: str, store: Any, timeout: timedelta) -> tuple[str, list[str]]:
+        """Return a new name for the group, and the contacts of its ranks."""
         use = store.add(f"uses/{self.rank}", 1)  # A destroyed group may have had the same name.
         keys = [f"contact/{use}/{rank}" for rank in range(self.size)]
-        store.set(keys[self.rank], contact.model_dump_json())
+        store.set(keys[self.rank], f"{secrets.token_hex(8)} {contact}")
         try:
             store.wait(keys, timeout)
         except dist.DistStoreError:
@@ -137,7 +134,20 @@ class Session:
             raise dist.DistStoreError(
                 f"The ranks {missing} did not join a new process group. {REMEDIES[TimeoutError]}"
             ) from None
-        return [Contact.model_validate_json(store.get(key)) for key in keys]
+        rows = [value.decode().split() for value in store.multi_get(keys)]
+        return rows[0][0], [row[1] for row in rows]
+
+    def _await_connections(self, links: PeerLinks, contacts: list[str]) -> None:
+        peers = (j for j in range(self.size) if j != self.rank)
+        echoes = {
+            j: links.echo(contacts[j], 0) for j in peers if not links.is_connected(contacts[j])
+        }
+        if missing := [j for j, echo in echoes.items() if echo.exception()]:
+            self._peers.close()
+            raise dist.DistNetworkError(
+                f"Rank {self.rank} could not connect to the ranks {missing}. Allow TCP connections "
+                "between all machines, or use `--script-mode shared-batches`."
+            )
 
     def _work(
         self, call: str, transfer: Future[Any], staging: Staging, timeout_s: float | None
@@ -146,10 +156,3 @@ class Session:
         if self.recorded is not None:
             self.recorded.append(work)
         return work
-
-    def _apply_timeout(self, timeout_s: float) -> None:
-        if timeout_s != self._applied_timeout_s:
-            self._applied_timeout_s = timeout_s
-            for peer in set(range(self.size)) - {self.rank}:
-                for ends in ((peer, self.rank), (self.rank, peer)):
-                    self._peers.channel(Route(COLLECTIVE, *ends)).set_timeout(timeout_s)
