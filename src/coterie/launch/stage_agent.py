@@ -81,7 +81,11 @@ async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
 def _exit_after_hang(name: str) -> None:
     time.sleep(LAST_RESPONSES_S)
     with suppress(OSError):
-        print(f"{name} is leaving because its model hangs.", file=sys.stderr, flush=True)
+        print(
+            f"{name} is leaving because its model hangs or its GPU has failed.",
+            file=sys.stderr,
+            flush=True,
+        )
     os._exit(EXIT_FAILED)  # A normal exit would wait for the thread that hangs.
 
 

@@ -181,7 +181,7 @@ def _commands(
             environment,
             settings.log_folder and settings.log_folder / f"{name}{LOG_SUFFIX}",
         )
-    return share_machine(commands)
+    return share_machine(commands, settings.device)
 
 
 def _admit(settings: PoolSettings, offer: dict[str, Any], pool: AgentPool) -> ReplicaAdmission:

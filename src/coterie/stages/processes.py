@@ -66,13 +66,15 @@ def read_parent() -> AgentStart:
     return AgentStart(**values)
 
 
-def share_machine(commands: Mapping[str, ReplicaCommand]) -> dict[str, ReplicaCommand]:
-    """Give each process an equal share of the CPU cores, and a GPU if there are any."""
+def share_machine(
+    commands: Mapping[str, ReplicaCommand], device: str = ""
+) -> dict[str, ReplicaCommand]:
+    """Give each process an equal share of the CPU cores, and a GPU unless `device` names one."""
     gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // max(1, len(commands)))
     shared = {}
     for index, (name, command) in enumerate(commands.items()):
         environment = {"OMP_NUM_THREADS": str(num_threads)}
-        if gpus:
+        if gpus and ":" not in device:
             environment |= gpu_environment([gpus[index % len(gpus)]])
         shared[name] = replace(command, environment={**environment, **command.environment})
     return shared

@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import torch
 
 from coterie.errors import CoterieError, JobError, quoted
+from coterie.machine.device_failure import has_device_failed
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
@@ -68,7 +69,7 @@ class StageWorker:
         self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[Any]]] = (
             PriorityQueue()
         )
-        self._is_closed = threading.Event()
+        self._is_closed, self._has_device_failed = threading.Event(), False
         self._arrivals = itertools.count()
         self._thread = ThreadPoolExecutor(
             1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
@@ -99,7 +100,8 @@ class StageWorker:
         threading.Thread(target=check, name="watchdog", daemon=True).start()
 
     def _has_hung_service(self) -> bool:
-        return self._watchdog.is_silent or getattr(self.services.get(REPLICA), "is_hung", False)
+        is_replica_hung: bool = getattr(self.services.get(REPLICA), "is_hung", False)
+        return self._watchdog.is_silent or self._has_device_failed or is_replica_hung
 
     def close(self) -> None:
         """Drop the waiting commands, and release the services with their weights."""
@@ -134,6 +136,7 @@ class StageWorker:
                 result = _success(result)
         except BaseException as error:  # The coordinator would otherwise wait forever.
             result = _failure(name, error)
+            self._has_device_failed = has_device_failed(self._context.device)
         self._watchdog.end(busy_s := time.perf_counter() - began_s)
         if rest_s := self._context.duty.rest_s(busy_s):
             time.sleep(rest_s)

@@ -17,10 +17,11 @@ from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
-from coterie.serving.http.metrics import render_page, request_metrics
+from coterie.serving.http.metrics import only_model_metrics, render_page, request_metrics
 from coterie.serving.http.response import (
     Message,
     Receive,
+    Refusal,
     Response,
     Send,
 )
@@ -46,6 +47,7 @@ class FrontApp:
         access: Access,
     ) -> None:
         self.is_ready = True  # until the server ends
+        self.has_single_replica = False
         self.figures = ServingFigures()
         self.failure: Exception | None = None  # why the pool could not be opened
         self.pool: ReplicaPool | None = None  # None until the server starts
@@ -75,7 +77,8 @@ class FrontApp:
         if path not in OPEN_PATHS:
             self._access.check(headers)
         if path == "/metrics":
-            return Response(*render_page(self._metrics))
+            page, content_type = render_page(self._metrics)
+            return Response(page + await self._model_metrics(), content_type)
         compression = headers.pop(b"content-encoding", None)  # The replica decompresses.
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
@@ -109,6 +112,18 @@ class FrontApp:
 
         with self.figures.generation.request() as count:
             return await Continuation(self.pool, request, emit_counted).forward()
+
+    async def _model_metrics(self) -> bytes:
+        """Return the model's own metrics, if a single replica computes all requests."""
+        assert self.pool is not None
+        if not (self.has_single_replica and self.pool.routing.loads):
+            return b""
+        try:
+            request = Request("GET", "/metrics", [])
+            *frames, _ = await self.pool.forward(request.frames(), request.was_predicted)
+        except Refusal:
+            return b""
+        return only_model_metrics(response_from_frames(frames).body)
 
     def _metrics(self) -> Iterator[Metric]:
         yield from request_metrics(self.figures, self._model)

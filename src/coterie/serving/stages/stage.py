@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, fx, nn
 
 from coterie.config.job import parse_job
+from coterie.machine.device_failure import checking_ids
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.machine.torch_device import device_id, device_time_s, free_bytes
 from coterie.runs.signature import Signature
@@ -99,7 +100,7 @@ class PredictionStage:
     def run(self, request: Message) -> Message:
         """Compute this stage's layers."""
         inputs = [tensor.to(self._device) for tensor in request.tensors.values()]
-        with torch.inference_mode():
+        with torch.inference_mode(), checking_ids(self.module, torch.device(self._device)):
             return Message(tensors=dict(name_outputs(self.module(*inputs))))
 
 
