@@ -47,7 +47,7 @@ def test_only_an_unbroken_refusal_counts():
     ("finding", "own_host", "gone_after_s"),
     [
         (Finding.UNKNOWN, "10.0.0.2", None),
-        (Finding.REFUSED, "10.0.0.2", locator.REFUSED_S),
+        (Finding.REFUSED, "10.0.0.2", 60.0),
         (Finding.REFUSED, "192.168.1.2", locator.DOUBTFUL_REFUSED_S),
     ],
 )
@@ -55,6 +55,7 @@ def test_silence_is_never_the_end_of_a_run(keys, monkeypatch, finding, own_host,
     monkeypatch.setattr(locator, "look_at", lambda endpoint, key: (finding, own_host))
     found, told = Locator("192.0.2.7:7000", keys.join_key), []
     found.tell, found._start = told.append, lambda name, search: search()
+    found.refused_limit_s = 60.0
     found.record_contact("10.0.0.2")
     ended_s = None
     for now_s in range(5, 10_000, 5):

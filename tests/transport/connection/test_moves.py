@@ -72,10 +72,8 @@ def test_the_run_is_found_by_its_name_or_by_an_address_that_it_has_told(bed):
     bed.move("desk")
     bed.shell("other", f"echo '{bed.address_of('desk')} desk.test' > /etc/hosts")
     assert_works(named, "named")
-    assert sorted(each.expect(r"named (\S+?)(-\w+)?\n")[2] is None for each in (told, named)) == [
-        False,
-        True,
-    ]
+    names = {agent.expect(r"named (\S+)")[1] for agent in (told, named)}
+    assert len(names) == 2, "both have the host name pi"
 
 
 def test_an_agent_says_once_that_it_waits_and_ends_when_the_port_refuses(bed):

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import psutil
@@ -20,7 +21,7 @@ import zmq.utils.monitor
 
 import coterie
 from coterie.errors import JobError, JoinError, TrainingError
-from coterie.transport.connection import dialer, handshake, locator, sockets
+from coterie.transport.connection import dialer, handshake, sockets
 from coterie.transport.connection.channels import CONTROL
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
@@ -473,7 +474,7 @@ def test_checking_a_key_reports_whether_it_is_valid(
 
 def test_checking_a_key_fails_without_a_coordinator() -> None:
     with pytest.raises(JoinError, match="Run `coterie doctor 127"):
-        check_join_key(free_port(), KEYS.join_key, "ann", timeout_s=0.01)
+        check_join_key(free_port(), CoordinatorKeys.make().join_key, "ann", timeout_s=0.01)
 
 
 def test_a_connected_coordinator_may_answer_late(
@@ -559,9 +560,11 @@ def test_an_invalid_message_from_the_coordinator_ends_the_connection(dial: Dial)
 def test_a_port_that_keeps_refusing_is_given_up(
     dial: Dial, quick: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(locator, "REFUSED_S", 0.05)
+    monkeypatch.setattr(channel, "CONTROL", replace(CONTROL, refused_s=0.05))
     endpoint = free_port()
-    assert_given_up(dial(endpoint), f"The run at {endpoint} has ended")
+    assert_given_up(
+        dial(endpoint, CoordinatorKeys.make().join_key), f"The run at {endpoint} has ended"
+    )
 
 
 def test_heartbeats_of_the_coordinator_stay_out_of_the_inbox(

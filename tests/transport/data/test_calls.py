@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
 from coterie.errors import JoinError
-from coterie.transport.connection import locator
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.data.calls import CallAnswerer, CallLost, CallServer
@@ -158,7 +158,7 @@ def test_who_answers_ends_with_the_server():
 
 
 def test_who_answers_gives_up_a_server_that_is_gone(monkeypatch):
-    monkeypatch.setattr(locator, "REFUSED_S", 0.1)
+    monkeypatch.setattr(calls, "CALLS", replace(calls.CALLS, refused_s=0.1))
 
     async def play(caller):
         address = caller.server.address

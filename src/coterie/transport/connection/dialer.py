@@ -59,6 +59,7 @@ class Dialer:
         self._opened_s = self.next_check_s = 0.0
         self._is_refused = self._was_gone = self._is_suspect = False
         self._dial()
+        locator.refused_limit_s = max(locator.refused_limit_s, channel.refused_s)
         locator.add(self)
 
     @property

@@ -36,9 +36,8 @@ SEARCH_S, SLOW_SEARCH_S, SLOW_AFTER_S = 1.0, 4.0, 300.0  # between two searches
 TELL_AFTER_S = 5.0  # A shorter interruption is not worth a message.
 REFRESH_S = 60.0  # between requests for the run's addresses
 PROBE_TIMEOUT_S = 20.0
-# A run has ended once its port has refused for longer than a coordinator needs to restart. Behind
-# a tunnel, or seen from another network, the refusal may come from another machine.
-REFUSED_S, DOUBTFUL_REFUSED_S = 60.0, 900.0
+# Behind a tunnel, or seen from another network, a refusal may come from another machine.
+DOUBTFUL_REFUSED_S = 900.0
 MAX_ADDRESSES = 16
 ADDRESSES_VARIABLE = "COTERIE_RUN_ADDRESSES"  # what a process hands on to those that it starts
 
@@ -89,7 +88,7 @@ class Locator:
         self.found_s = 0.0  # when a search has last ended an outage
         self.is_gone = False
         self.tell: Callable[[str], object] = _print_to_stderr
-        self.refused_limit_s = REFUSED_S
+        self.refused_limit_s = 0.0  # that of the most patient channel
         self.asks_for_addresses = not self.is_direct
         self._told: list[str] = []
         self.has_met = self._is_tunnel = self._was_on_this_machine = False

@@ -18,10 +18,11 @@ from coterie.transport.connection import socks
 from coterie.transport.connection.silence import RUN_SILENCE_S
 from coterie.transport.connection.sockets import LOOPBACK
 
-COPY_BYTES = 1 << 18
+# Each call has to wait for the interpreter lock, so calls block and move as much as they can.
+COPY_BYTES = 1 << 20
 RETRY_S = 0.2
 GRANT_TIMEOUT_S = 20.0  # The run's port waits 15 s for a service that is starting.
-STALL_TIMEOUT_S = 120.0  # ZeroMQ and the dialer give up earlier.
+DRAIN_TIMEOUT_S = 10.0  # for the run to close its end after ZeroMQ has
 
 
 class Tunnel:
@@ -88,12 +89,12 @@ class Tunnel:
                 return
             for end in ends:
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            remote.settimeout(STALL_TIMEOUT_S)
+            remote.settimeout(None)
             self._prepare(remote)
             incoming = threading.Thread(target=_copy, args=(remote, local), daemon=True)
             incoming.start()
             _copy(local, remote)
-            incoming.join(STALL_TIMEOUT_S)
+            incoming.join(DRAIN_TIMEOUT_S)
             _shut_down(*ends)
             incoming.join()
         finally:

@@ -33,7 +33,6 @@ from coterie.transport.control.run_port import RunPort
 
 CHUNK_BYTES = GUEST.max_frame_bytes
 HEARTBEAT_S = 1.0
-PATIENCE_S = 3600.0  # how long a guest waits for a stopped federation to be resumed
 QUEUED_MESSAGES = 4  # Further messages to a guest that does not read are discarded.
 _OF_AGENTS = b'{"kind":'  # Control messages start with this, and no chunk does.
 _POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
@@ -145,7 +144,6 @@ class GuestClient:
         self._outgoing = self._context.socket(zmq.PUSH)
         self._outgoing.bind("inproc://outgoing")
         self.locator = Locator.of(endpoint, key)
-        self.locator.refused_limit_s = PATIENCE_S
         self.locator.asks_for_addresses = False  # A guest connects to nothing that a server names.
         self._dialer = Dialer(self._context, GUEST, self.locator, secrets.token_hex(16).encode())
         self._thread = threading.Thread(target=self._run, daemon=True)
