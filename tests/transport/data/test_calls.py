@@ -11,6 +11,7 @@ import pytest
 from coterie.errors import JoinError
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.transport.data import calls
 from coterie.transport.data.calls import CallAnswerer, CallLost, CallServer
 
 KEY = CoordinatorKeys.make().join_key
