@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -59,8 +59,9 @@ class Nccl:
         work, done = self.gloo.allreduce(tensors), threading.Event()
 
         def finish() -> None:
-            work.wait()
-            done.set()
+            with suppress(RuntimeError):  # The other member may never take part.
+                work.wait()
+                done.set()
 
         threading.Thread(target=finish, daemon=True).start()
         return SimpleNamespace(wait=lambda: setattr(Streams.current, "last", (done, self)))
@@ -198,3 +199,22 @@ def test_an_urgent_message_ends_a_sum_and_frees_the_gpu(pair: list[Peer]) -> Non
     own = next(group for group in Nccl.made if group.gloo.rank() == 0)
     assert own.was_aborted.wait(DEADLINE_S)
     assert isinstance(bob.transport._nccl_groups["ann", "bob"], NcclGroup)
+
+
+@pytest.mark.parametrize("cause", ["an error of NCCL", "a lost link"])
+def test_a_sum_that_cannot_finish_is_aborted(
+    pair: list[Peer], monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr("coterie.transport.data.process_group.NCCL_POLL_S", 0.01)
+    monkeypatch.setattr("coterie.transport.data.peer_link.CONNECT_S", 0.1)
+    ann, bob = pair
+    form(pair, OWN)
+    total(pair)
+    waits = ann.begin_and_wait(ann.transport.all_reduce, torch.ones(3).as_subclass(OnGpu))
+    if cause == "a lost link":
+        bob.transport.links.close()
+    else:
+        error = SimpleNamespace(name="COMM_ERROR")
+        monkeypatch.setattr(Nccl, "get_error", lambda _: error, raising=False)
+    with pytest.raises(Aborted, match="NCCL reports COMM_ERROR" if "NCCL" in cause else None):
+        waits.result(DEADLINE_S)

@@ -1,23 +1,35 @@
 """Collective operations among agents on several machines, for which loopback addresses stand."""
 
+from contextlib import ExitStack, contextmanager
+from itertools import count
+
 import pytest
 import torch
 
-from coterie.errors import Aborted
-from coterie.transport.data import peer_sums
+from coterie.errors import Aborted, PeerUnreachable
+from coterie.transport.data import peer_link, peer_sums, shared_memory_sums
+from coterie.transport.data.peer_links import PeerLinks
 from coterie.transport.data.peer_tensors import SLICE_BYTES
+from tests.transport.data.test_peer_links import Gate, behind_nat, connect_all
 from tests.transport.data.test_process_group import Peer, form, results
 
 
-@pytest.fixture(params=[2, 3, 5])
-def hosts(request):
-    """The first two agents share a machine, unless there are only two."""
-    numbers = (1, 2) if request.param == 2 else (1, *range(1, request.param))
+@contextmanager
+def closing_peers(numbers, forms=True):
     peers = [Peer(f"127.0.0.{number}", f"agent-{i}") for i, number in enumerate(numbers)]
-    form(peers)
-    yield peers
-    for peer in peers:
-        peer.close()
+    try:
+        if forms:
+            form(peers)
+        yield peers
+    finally:
+        for peer in peers:
+            peer.close()
+
+
+@pytest.fixture(params=["12", "112", "11234"])
+def hosts(request):
+    with closing_peers(request.param) as peers:
+        yield peers
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64])
@@ -65,3 +77,69 @@ def test_members_that_measure_different_links_choose_alike(hosts, monkeypatch):
     for _ in range(3):
         sums = results([p.begin(p.transport.all_reduce, torch.ones(100_000)) for p in hosts])
         assert all(total_N.eq(len(hosts)).all() for total_N in sums)
+
+
+@pytest.mark.parametrize(
+    ("method", "delays"), [("direct", [12 * 100_016]), ("scatter", [12 * 25_016, 12 * 25_000])]
+)
+def test_a_sum_among_four_machines_takes_at_most_one_round_trip(monkeypatch, method, delays):
+    """Each of the 12 first messages comes with 16 bytes about the link."""
+    monkeypatch.setattr(peer_sums, "choose_all_reduce", lambda *_: (method, 0.0))
+    with closing_peers("1234") as peers:
+        connect_all([peer.transport.links for peer in peers])
+        gate = Gate(monkeypatch)
+        sums = [p.begin(p.transport.all_reduce, torch.ones(25_000)) for p in peers]
+        for payload_bytes in delays:
+            gate.pass_one_delay(payload_bytes)
+        assert all(total_N.eq(4).all() for total_N in results(sums))
+
+
+@pytest.mark.parametrize("can_share", [True, False])
+@pytest.mark.parametrize("size", [2, 4])
+def test_sums_on_one_machine_share_memory_if_all_members_can(monkeypatch, size, can_share):
+    if not can_share:
+        paths, local_path = count(), shared_memory_sums.local_path
+        monkeypatch.setattr(
+            shared_memory_sums,
+            "local_path",
+            lambda key: None if next(paths) == 1 else local_path(key),
+        )
+    with closing_peers("1" * size) as peers:
+        for numel in (0, 1, 3, 70_001, 600_001):
+            rows_MN = torch.randn(size, numel, generator=torch.Generator().manual_seed(0))
+            sums = [
+                p.begin(p.transport.all_reduce, rows_MN[i].clone()) for i, p in enumerate(peers)
+            ]
+            assert all(torch.equal(each, sum(rows_MN[1:], rows_MN[0])) for each in results(sums))
+        assert all((p.transport.links.moved_bytes < 1000) == can_share for p in peers)
+        *staying, leaving = peers
+        begun = [p.begin_and_wait(p.transport.all_reduce, torch.ones(9)) for p in staying]
+        leaving.transport.leave()
+        assert all(isinstance(work.exception(60), Aborted) for work in begun)
+
+
+def test_vectors_of_different_lengths_abort_in_shared_memory():
+    with closing_peers("111") as peers:
+        begun = [
+            p.begin(p.transport.all_reduce, torch.ones(1 + i // 2)) for i, p in enumerate(peers)
+        ]
+        assert all(isinstance(work.exception(60), Aborted) for work in begun)
+
+
+def test_agents_that_share_a_machine_add_no_traffic_between_machines():
+    with closing_peers("11122") as peers:
+        results([p.begin(p.transport.all_reduce, torch.ones(100_000)) for p in peers])
+        assert [p.transport.links.moved_bytes for p in peers[1:3]] == [2 * 400_000] * 2
+        assert peers[0].transport.links.moved_bytes < 2 * 400_000 * 3 + 100
+
+
+def test_an_unreachable_agent_is_named_by_every_later_operation(monkeypatch):
+    monkeypatch.setattr(peer_link, "CONNECT_S", 0.1)
+    monkeypatch.setattr(PeerLinks.__init__, "__defaults__", (True, "", 0.0))
+    with closing_peers("12", forms=False) as (ann, bob), ExitStack() as stack:
+        contacts = ann.transport.contact, behind_nat(bob.transport.links, stack)
+        ann.transport.form(1, (ann.name, bob.name), ann.name, contacts)
+        for operation in (ann.transport.all_reduce, ann.transport.all_gather):
+            with pytest.raises(PeerUnreachable) as caught:
+                operation(torch.ones(1))
+            assert caught.value.peer == bob.name

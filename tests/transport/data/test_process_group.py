@@ -71,7 +71,7 @@ class Peer:
     def close(self) -> None:
         self.inbox.put(NEWS)  # ends calls that a failed test left behind
         self._thread.shutdown()
-        self.transport.close()
+        self.transport.close(delivers=False)
 
 
 def results(begun: Sequence[Future[Any]]) -> list[Any]:

@@ -74,6 +74,7 @@ class PeerGroup:
             self._calls.put(None)
         if not was_closed:
             self.channel.close()
+            self._sums.close()
 
     def join(self) -> None:
         """Wait for a closed group's thread. One that is inside torch at exit aborts Python."""

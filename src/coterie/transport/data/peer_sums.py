@@ -25,6 +25,7 @@ from coterie.transport.data.peer_tensors import (
     receive_slices,
     slices_of,
 )
+from coterie.transport.data.shared_memory_sums import SharedMemorySums, share_memory
 from coterie.transport.link_probe import LinkEstimate
 
 FIGURES = struct.Struct("<dd")
@@ -48,10 +49,20 @@ class Sums:
         self._leaders, self._others = leaders, [j for j in leaders if j != channel.rank]
         self._link = ONE_MACHINE if self._is_one_machine else UNMEASURED
         self._num_sums = 0
+        self._may_share = self._is_one_machine and channel.size > 1
+        self._shared: SharedMemorySums | None = None
+        self._is_closed = False
 
     def all_reduce(self, vector_N: Tensor) -> None:
         """Sum the members' vectors in place."""
         channel, memory, dtype = self._channel, bytes_of(vector_N), vector_N.dtype
+        if self._may_share:
+            self._may_share, self._shared = False, share_memory(channel)
+            if self._is_closed:
+                self.close()
+        if self._shared is not None:
+            self._shared.all_reduce(memory, dtype)
+            return
         if self._leader != channel.rank:
             sends = [channel.send(self._leader, each) for each in slices_of(memory)]
             channel.wait([*sends, channel.receive(self._leader, memory, RESULTS)])
@@ -64,6 +75,12 @@ class Sums:
         if self._others:
             self._sum_among_leaders(memory, dtype)
         channel.wait([channel.send(rank, memory, RESULTS) for rank in self._followers])
+
+    def close(self) -> None:
+        """Fail the sums that do not use the channel. Any thread may call this."""
+        self._is_closed = True
+        if self._shared is not None:
+            self._shared.close()
 
     def _sum_among_leaders(self, memory: memoryview, dtype: torch.dtype) -> None:
         channel, others = self._channel, self._others
