@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
-from coterie.machine.torch_device import best_device
 from coterie.scripts.user_loop.drawn_batches import DrawnSamples
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.multi_optimizer import Several
@@ -113,7 +112,6 @@ def setup_from_script(
 ) -> LearnerSetup:
     """Return the setup of the learner that follows a script, and of its profiled copies."""
     originals = [p for p in prepared.uncompiled_model.parameters() if p.requires_grad]
-    is_placed = isinstance(prepared.optimizer, SteppedByScript)  # with tensors of the script
     order = user_loop.order
     is_drawn = isinstance(prepared.samples, DrawnSamples)
     example = next(order.latest_batches()) if order and (is_drawn or not order.is_regular) else ()
@@ -121,7 +119,7 @@ def setup_from_script(
         task=DryRunTask(name, prepared, example),
         optimizer=partial(similar_optimizer, prepared.optimizer, originals),
         scheduler_every="step",
-        device=str(originals[0].device) if is_placed else best_device(),
+        device=str(originals[0].device),  # which `prepare` or the script has chosen
         seed=seed,
         user_loop=user_loop,
         stable_shares=prepared.needs_stable_shares,
