@@ -149,6 +149,7 @@ def write_model(folder: Path, num_layers: int, width: int) -> int:
         eos_token_id=0,
         **sizes,
     )
+    transformers.logging.disable_progress_bar()
     torch.manual_seed(0)
     model = transformers.LlamaForCausalLM(config)
     model.lm_head.weight.data[0] = 0  # Some other logit is always above this one of 0.
