@@ -7,10 +7,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coterie.coordinator.coordinator import (
-    ABORT_GRACE_S,
     PROGRESS_INTERVAL_S,
     Coordinator,
 )
+from coterie.coordinator.failure_watch import ABORT_GRACE_S
 from coterie.coordinator.state.agents import EVICT_AFTER_S, STUCK_ROUNDS, STUCK_S
 from coterie.transport.control import messages
 

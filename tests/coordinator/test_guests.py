@@ -87,11 +87,11 @@ def test_a_guest_that_refuses_the_job_while_it_trains_leaves_alone(run: Any) -> 
     finish_without_guest(run)
 
 
-def test_a_guest_that_cannot_be_reached_leaves_alone(run: Any) -> None:
+def test_a_guest_that_cannot_be_reached_is_set_aside(run: Any) -> None:
     run.unreachable_pairs = {frozenset(("a", GUEST)), frozenset(("b", GUEST))}
     run.connect()
     run.run_until(lambda: run.run.has_begun)
-    assert_sent_away(run, "cannot connect to each other")
+    assert "cannot connect to each other" in run.messages_of(messages.SetAside, to=GUEST)[0].reason
     assert set(run.run.membership.group.members) == {"a", "b"}
 
 

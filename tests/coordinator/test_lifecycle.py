@@ -17,8 +17,8 @@ PHASES = [
     *(
         messages.ProbeSteps,
         messages.ProbeHosts,
+        messages.ProbeLink,
         messages.Membership,
-        messages.ProbeLinks,
         messages.Block,
         messages.FinishSync,
         messages.Evaluate,

@@ -268,9 +268,9 @@ def test_a_machine_that_is_too_small_for_the_model_is_left_out(harness):
 
 def test_both_ends_of_a_link_measure_the_same_link(harness):
     h = harness(2).connect()
-    h.run_until_sent(messages.ProbeLinks)
-    h.send("b", messages.LinkMeasurements(group_version=1, links=(("a", 0.1, 100.0),)))
-    h.send("a", messages.LinkMeasurements(group_version=1, links=(("b", 0.2, 200.0),)))
+    h.run_until_sent(messages.ProbeLink)
+    h.send("b", messages.LinkMeasurements(peer="a", links=(("a", 0.1, 100.0),)))
+    h.send("a", messages.LinkMeasurements(peer="b", links=(("b", 0.2, 200.0),)))
     (link,) = h.run.world.links
     assert (link.a, link.b, link.bytes_per_s) == ("a", "b", 200.0)
 

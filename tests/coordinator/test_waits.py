@@ -15,7 +15,7 @@ WAITS = {
     messages.ProbeSteps: "agents to time their steps",
     messages.ProbeHosts: "agents to connect to each other",
     messages.Membership: "agents to join the group",
-    messages.ProbeLinks: "agents to measure their links",
+    messages.ProbeLink: "agents to measure their links",
 }
 
 

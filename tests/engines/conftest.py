@@ -16,7 +16,6 @@ from coterie.agents.group import step
 from coterie.agents.group.async_params import AsyncParams
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.round_state import RoundWork
-from coterie.agents.profiling import links
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult
@@ -90,7 +89,6 @@ def quick() -> Iterator[None]:
     """Keep measurements short: their simulated time does not depend on the real one."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ModelLearner, "scratch_copy", lambda _: Idle())
-        patch.setattr(links, "PROBE_SIZES_BYTES", (1 << 10, 1 << 11, 1 << 12))
         yield
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-import torch
 
 from coterie.coordinator import state_cost
 from coterie.engines.simulation.faults import Fault
@@ -54,7 +53,7 @@ def test_nothing_is_copied_or_saved_for_having_left_agents_out_at_first() -> Non
 
 
 def test_an_idle_agent_begins_anew_where_there_is_no_copy_yet() -> None:
-    outcome = on_slow_links(Fault("a", 15.0)).run(LIMIT_S)
+    outcome = on_slow_links(Fault("a", 24.0)).run(LIMIT_S)
     (takeover,) = [event for event in outcome.events if event["kind"] == "takeover"]
     assert takeover["text"].startswith("b resumes from step 0, and ")
     assert outcome.summary["epochs"] == 12
@@ -62,9 +61,11 @@ def test_an_idle_agent_begins_anew_where_there_is_no_copy_yet() -> None:
 
 
 def test_a_newcomer_that_gets_no_work_gets_no_state() -> None:
-    run = on_slow_links(Fault("c", 13.0, 0.5))
+    run = on_slow_links(Fault("c", 22.0, 0.5))
     outcome = run.run(LIMIT_S)
-    assert any(group.only_probes for group in run.of(messages.Membership))
+    assert all(
+        "c" not in group.members for group in run.of(messages.Membership) if group.version > 1
+    )
     assert outcome.workers["c"].committed_round == 0
     assert audit(outcome.events).is_exact
 
@@ -76,7 +77,6 @@ def test_a_newcomer_that_gets_work_gets_the_state(strategy: str, name: str) -> N
     given = job(strategy, 10.0, agents={"use_all": True})
     run = Watched(given, setup(), world(), [Fault(name, 3.0, 0.5)])
     outcome = run.run(LIMIT_S)
-    assert any(group.only_probes for group in run.of(messages.Membership))
     assert len({worker.digest() for worker in outcome.workers.values()}) == 1
     assert (len(outcome.workers), audit(outcome.events).is_exact) == (3, True)
 
@@ -86,13 +86,5 @@ def test_a_newcomer_that_replaces_all_members_gets_their_state_first() -> None:
     slow = slow.with_device(replace(slow.device("b"), per_sample_s=0.03))
     outcome = Watched(job("auto", 12.0), setup(), slow, [Fault("a", 9.0, 2.0)]).run(LIMIT_S)
     groups = [event["members"] for event in outcome.events if event["kind"] == "term"]
-    assert groups[-3:] == [["b", "a"], ["b", "a"], ["a"]]
+    assert groups[-2:] == [["b", "a"], ["a"]]
     assert outcome.workers["a"].learner.num_steps == outcome.summary["steps"]
-
-
-def test_a_run_that_is_stopped_while_links_are_probed_saves_the_trained_model() -> None:
-    run = on_slow_links(Fault("c", 13.0, 0.5))
-    run.stops = lambda order: getattr(order, "only_probes", False)
-    outcome = run.run(LIMIT_S)
-    assert outcome.checkpoints[-1].meta["members"] == ["a"]
-    assert not torch.equal(*(outcome.workers[name].learner.vector() for name in "ac"))

@@ -58,13 +58,13 @@ def test_best_weights_travel_with_each_copy() -> None:
 
 
 def test_best_weights_are_sent_before_the_group_changes(costly_copies) -> None:
-    run = Alone(Fault("c", 13.0, 0.5))
+    run = Alone(Fault("c", 22.0, 0.5))
     run.run(LIMIT_S)
     assert run.sent_best_rounds[0] < run.sent_best_rounds[-1] == run.best_rounds[-1]
 
 
 def test_a_successor_learns_the_lost_best_weights_again(costly_copies) -> None:
-    run = Alone(Fault("a", 15.0))
+    run = Alone(Fault("a", 24.0))
     outcome = run.run(LIMIT_S)
     assert [e["resumed_round"] for e in outcome.events if e["kind"] == "takeover"] == [0]
     assert run.best_rounds.count(run.best_rounds[0]) == 2

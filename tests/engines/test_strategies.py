@@ -172,7 +172,8 @@ def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
 def test_too_few_members_for_the_strategy_end_the_run_with_a_reason(
     played: Play, strategy: str
 ) -> None:
-    run = played(strategy, [Fault("b", UNDER_WAY_S), Fault("c", UNDER_WAY_S)])
+    faults = [Fault("b", UNDER_WAY_S), Fault("c", UNDER_WAY_S)]
+    run = played(strategy, faults, agents={"join_timeout_s": 5.0})
     (error,) = run.of("error")
     assert "has 1. Start more agents, or choose another strategy" in error["text"]
 

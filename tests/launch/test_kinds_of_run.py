@@ -207,6 +207,7 @@ def test_a_run_fails_if_its_last_checkpoint_cannot_be_written(kind, tmp_path, mo
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(checkpoint, "_write", full_disk)
+    monkeypatch.setattr("coterie.runs.recorder.SPACE_TIMEOUT_S", 0.0)
     assert kind("finish", tmp_path / "run") == 1
     check_end(tmp_path / "run", "fail")
 

@@ -306,7 +306,7 @@ class CoordinatorHarness:
                 yield messages.HostReachability(
                     hosts={h: frozenset((name, h)) not in self.unreachable_pairs for h in endpoints}
                 )
-            case messages.ProbeLinks():
+            case messages.ProbeLink():
                 yield self._link_measurements(name, message)
             case messages.Membership():
                 yield from self._join_group(name, message)
@@ -347,12 +347,11 @@ class CoordinatorHarness:
             timings=timings, fixed_bytes=0, bytes_per_sample=1e3, chain=self.model_layers
         )
 
-    def _link_measurements(
-        self, name: str, order: messages.ProbeLinks
-    ) -> messages.LinkMeasurements:
-        peers = [peer for peer in self.groups[name].members if peer != name]
-        rates = [(p, 1e-4, self.bytes_per_s.get(frozenset((name, p)), 1e9)) for p in peers]
-        return messages.LinkMeasurements(group_version=order.group_version, links=tuple(rates))
+    def _link_measurements(self, name: str, order: messages.ProbeLink) -> messages.LinkMeasurements:
+        peer = order.peer
+        link = peer, 1e-4, self.bytes_per_s.get(frozenset((name, peer)), 1e9)
+        is_cut_off = frozenset((name, peer)) in self.unreachable_pairs
+        return messages.LinkMeasurements(peer=peer, links=() if is_cut_off else (link,))
 
     def _join_group(self, name: str, group: messages.Membership) -> Iterator[messages.WireMessage]:
         if group.version <= (self.groups[name].version if name in self.groups else 0):
@@ -370,7 +369,8 @@ class CoordinatorHarness:
         self.committed_rounds[name] = newest
         self.reported_rounds[name] = newest if is_behind else self.reported_rounds[name]
         is_valid = self.had_open_round[group.version] and not group.discards_work
-        self.last_valid_rounds[name] = newest + is_valid
+        last_issued = self.run.progress.ledger.next_round - 1
+        self.last_valid_rounds[name] = max(newest, min(newest + is_valid, last_issued))
         yield messages.GroupFormed(
             group_version=group.version,
             round=newest,

@@ -55,6 +55,10 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     if known and is_same and known.hello.endpoint != hello.endpoint:
         known.hello = hello  # the agent now listens for its peers
         return
+    if is_same and hello.name in membership.awaiting_reconnect:  # the welcome was lost
+        membership.awaiting_reconnect.discard(hello.name)
+        outbox.send(hello.name, run.make_welcome(hello.name))
+        return
     if run.is_ending or known:
         duplicate = f"an agent named {hello.name} is already connected"
         reason = "the run is ending" if run.is_ending else duplicate
@@ -66,6 +70,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     membership.last_pids[hello.name] = hello.pid
     membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
     outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
+    membership.absent.discard(hello.name)
     files = files_for_welcome(run)
     outbox.send(hello.name, run.make_welcome(hello.name, len(files)))
     for file, data in files.items():
@@ -105,7 +110,8 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     member = membership.members[name]
     member.ready = ready
     run.outbox.log(events.Agent(member=name, state="ready", cores=member.hello.cores))
-    machine = (membership.host_of(name), member.hello.cores)
+    run.announce_back_off(name)
+    machine = (membership.machine_of(name), member.hello.cores)
     is_same_machine = membership.known_machines.get(name) == machine
     membership.known_machines[name] = machine
     if run.has_begun and is_same_machine and name in membership.known_devices:
@@ -216,8 +222,7 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
     if name in membership.members:
         if name in membership.awaiting_reconnect:  # otherwise this is a duplicate
             membership.awaiting_reconnect.discard(name)
-            run.progress.commit_reports(message.reports)
-            membership.abort(f"{name} was silent for a while")
+            _catch_up_with(run, name, message)
         return
     if not membership.is_reconnecting and membership.last_pids.get(name) != message.hello.pid:
         # The checkpoint does not contain what this agent holds.
@@ -225,8 +230,9 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         stop = messages.Stop(reason=reason, at_once=True, should_rejoin=True)
         run.outbox.send(name, stop)
         return
-    member = AgentRecord(message.hello, FailureDetector(run.now_s))
+    member = AgentRecord(message.hello, FailureDetector(run.now_s), num_connections=0)
     membership.members[name] = member
+    membership.absent.discard(name)
     if not _has_same_task(run, message.ready):
         _reject_mismatch(run, name, message.ready, TASK_MISMATCH)
         return
@@ -244,8 +250,18 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         membership.missing.add(name)
         member.is_outdated = True
         run.outbox.send(name, run.status_message_for(name))
+        run.announce_back_off(name)
     elif member.has_state:  # otherwise its samples may have been reassigned
         run.progress.commit_reports(message.reports)
+
+
+def _catch_up_with(run: Run, name: str, message: messages.Reconnected) -> None:
+    """Recover the messages of a connected agent that a broken connection may have lost."""
+    if run.membership.members[name].ready is None:
+        handle_ready(run, name, message.ready)
+    elif name in run.membership.group.members:
+        run.progress.commit_reports(message.reports)
+        run.membership.abort(f"{name} was silent for a while")
 
 
 @dataclass

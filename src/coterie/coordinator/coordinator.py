@@ -12,15 +12,15 @@ from itertools import islice
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.coordinator.failure_watch import FailureWatch
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.rounds.receive_files import advance_uploads
-from coterie.coordinator.rounds.regroup import is_silence_harmless, replace_server
+from coterie.coordinator.rounds.regroup import replace_server
+from coterie.coordinator.rounds.survey_links import advance_survey
 from coterie.coordinator.state.agents import (
     MIN_MISSED_HEARTBEATS,
     PROBED_FIELDS,
-    STUCK_S,
-    AgentRecord,
     Liveness,
 )
 from coterie.coordinator.state.base_run import BaseCoordinator
@@ -41,7 +41,6 @@ from coterie.transport.control.messages import HEARTBEAT_S, SERVER, Membership, 
 from coterie.types import Layout
 from coterie.world import Device, Link
 
-ABORT_GRACE_S = 1.0  # the wait for a failure to be noticed before an aborted round is retried
 ONCE_PER_AGENT = (messages.TaskReady, messages.JobRefused)
 REMINDER_INTERVAL_S = 60.0
 
@@ -71,6 +70,7 @@ class Coordinator(BaseCoordinator[Run]):
         self.run = Run(job, num_agents, resume)
         restore_run(self.run, past_events)
         self._last_progress_s = self._last_reminder_s = 0.0
+        self._watch = FailureWatch(self.run, self.handle_loss)
         self._lifecycle = run_lifecycle(self.run)
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
 
@@ -95,11 +95,11 @@ class Coordinator(BaseCoordinator[Run]):
         elif isinstance(message, messages.Hello | messages.Reconnected):
             membership.suspects.pop(name, None)  # it has restarted
             self._handle_message(name, message)
-        elif name in membership.suspects and not self._try_readmit(name, message):
+        elif name in membership.suspects and not self._watch.try_readmit(name, message):
             pass  # it is alive, and still stuck
         elif name in membership.members or name == SERVER:
             if name in membership.members:
-                self._record_heartbeat(name)
+                self._watch.record_message(name)
             else:
                 membership.server.detector.record(now_s)
             self._handle_message(name, message)
@@ -120,14 +120,12 @@ class Coordinator(BaseCoordinator[Run]):
         if run.has_begun:
             membership.count_work_time(now_s)
         membership.last_tick_s = now_s
-        for name, member in [*membership.members.items(), *membership.suspects.items()]:
-            self._check_member(name, member)
+        self._watch.check_agents()
         # A longer gap means that this process was paused.
         if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
-        aborted_s = membership.abort_reported_at_s
-        if aborted_s is not None and now_s > aborted_s + ABORT_GRACE_S:
-            membership.is_aborted, membership.abort_reported_at_s = True, None
+        self._watch.check_group(self._waits.group_work_s(now_s))
+        advance_survey(run)
         if run.has_begun and now_s > self._last_progress_s + PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
             run.outbox.log(progress_report(run))
@@ -163,99 +161,6 @@ class Coordinator(BaseCoordinator[Run]):
             member.is_leaving = True
         else:
             run.dismiss(name)
-
-    def _record_heartbeat(self, name: str) -> None:
-        """Record a heartbeat, and resynchronise an irreplaceable agent after a silence.
-
-        Messages in both directions may have been lost during the silence.
-        """
-        run, membership = self.run, self.run.membership
-        detector = membership.members[name].detector
-        was_silent = detector.liveness(run.now_s) is not Liveness.ALIVE
-        detector.record(run.now_s)
-        is_working = run.has_begun and name in membership.group.members
-        if not was_silent or not is_working or run.is_ending or run.planning.is_asynchronous:
-            return
-        if not (membership.is_aborted or self._is_replaceable(name)):
-            membership.awaiting_reconnect.add(name)
-            run.outbox.send(name, messages.WhoAreYou())
-
-    def _try_readmit(self, name: str, message: Any) -> bool:
-        """Readmit a suspected agent unless it is still stuck, and return whether it was."""
-        run, membership = self.run, self.run.membership
-        agent = membership.suspects[name]
-        agent.detector.record(run.now_s)
-        if isinstance(message, messages.Heartbeat):
-            agent.detector.record_computing(message.computing_s, run.now_s)
-        if self._is_stuck(agent):  # readmitted now, it would be suspected again at once
-            return False
-        membership.members[name] = membership.suspects.pop(name)
-        run.outbox.log(events.Agent(member=name, state="returned"))
-        run.outbox.send(name, run.status_message_for(name))
-        return True
-
-    def _check_member(self, name: str, member: AgentRecord) -> None:
-        """Suspend an agent that is silent or stuck, and evict it after a long silence."""
-        run, detector = self.run, member.detector
-        liveness = run.membership.liveness(name, run.now_s)
-        is_urgent = bool(run.stop_reason) and not run.is_ending and not self._is_indispensable(name)
-        silence = f"silent for {detector.silence_s(run.now_s):.1f} s"
-        if liveness is Liveness.FAILED or (is_urgent and liveness is Liveness.SUSPECTED):
-            run.outbox.evicted.append(name)
-            self.handle_loss(name, silence, run.now_s)
-        elif name in run.membership.members:
-            if liveness is Liveness.SUSPECTED and self._is_replaceable(name):
-                if not is_silence_harmless(run, name, detector.silence_s(run.now_s)):
-                    self._suspend(name, silence)
-            elif self._is_blocking(name) and self._is_replaceable(name):
-                self._suspend(name, f"no progress for {detector.computing_s:.0f} s")
-
-    def _suspend(self, name: str, reason: str) -> None:
-        """Give an agent's work to the others until it responds again."""
-        membership = self.run.membership
-        member = membership.members[name]
-        self.run.remove_member(name)
-        member.is_outdated = True
-        membership.suspects[name] = member
-        self.run.outbox.log(events.Agent(member=name, state="suspected", reason=reason))
-        membership.num_suspected += 1
-        membership.failure_counts[name] += 1
-
-    def _is_replaceable(self, name: str) -> bool:
-        """Return whether another agent of the group also holds the parameters."""
-        run, membership = self.run, self.run.membership
-        if name not in membership.group.members or not run.has_begun or run.is_ending:
-            return False
-        return any(
-            other in membership.members and other in membership.up_to_date
-            for other in membership.group.members
-            if other != name
-        )
-
-    def _is_indispensable(self, name: str) -> bool:
-        """Return whether only this agent holds the parameters."""
-        is_member = self.run.has_begun and name in self.run.membership.group.members
-        return is_member and not self._is_replaceable(name)
-
-    def _is_blocking(self, name: str) -> bool:
-        """Return whether an agent is stuck while another one waits for it.
-
-        This is never so after a script has ended, nor in a deterministic run, whose group must not
-        depend on timing.
-        """
-        run, members = self.run, self.run.membership.members
-        is_exempt = run.job.deterministic or bool(run.progress.script_end_reason)
-        if is_exempt or not self._is_stuck(members[name]):
-            return False
-        others = members.keys() & set(run.membership.group.members) - {name}
-        idle_s = (run.now_s - members[other].detector.last_busy_s for other in others)
-        return run.planning.is_asynchronous or any(seconds > STUCK_S for seconds in idle_s)
-
-    def _is_stuck(self, agent: AgentRecord) -> bool:
-        plan, scores = self.run.planning.plan, self.run.results.scores
-        return agent.detector.is_stuck(
-            max(plan.round_s if plan else 0.0, scores.seconds if scores else 0.0)
-        )
 
     def _handle_server_loss(self, reason: str) -> None:
         """Make the agents wait for a new server. They keep their parameters."""
@@ -342,8 +247,9 @@ def _apply_event(run: Run, event: Event) -> None:
             membership.server.is_used = event.get("by_star", membership.server.is_used)
             progress.main_agent = event["members"][0]
         case "reach":
-            silent = {(event["origin"], host): False for host in event["silent"]}
-            membership.dial_results |= silent
+            for host in event["silent"]:
+                pair = event["origin"], host
+                membership.dial_results |= dict.fromkeys((pair, pair[::-1]), False)
         case "scores":
             fields = ("round", "metrics", "seconds")
             results.scores = Scores(**{key: event[key] for key in fields})
@@ -423,7 +329,7 @@ def _restore_agent(run: Run, event: Event, absent: set[str]) -> None:
         membership.num_lost += had_work
         membership.failure_counts[name] += had_work
     membership.failure_counts[name] += state == "suspected"
-    if state in ("lost", "suspected"):
+    if state in ("lost", "suspected") or (state == "set aside" and run.has_work(name)):
         membership.missing.add(name)
         absent.add(name)
     elif state == "rejoined":

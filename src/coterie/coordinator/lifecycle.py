@@ -38,10 +38,7 @@ from coterie.coordinator.rounds.regroup import (
     form_group,
     match_group_to_plan,
     newcomers,
-    probe_hosts,
-    probe_unknown_links,
     recover_group,
-    reject_unreachable,
     replace_server,
     reprobe_links,
 )
@@ -53,7 +50,9 @@ from coterie.coordinator.rounds.schedule import (
     wait_for_block,
 )
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
-from coterie.coordinator.state.agents import EVICT_AFTER_S, Liveness
+from coterie.coordinator.rounds.survey_links import survey_all
+from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, EVICT_AFTER_S, Liveness
+from coterie.coordinator.state.back_off import FIRST_WAIT_S
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.run_report import log_final, progress_report
 from coterie.coordinator.state.run_state import Run
@@ -73,7 +72,7 @@ GOODBYE_TIMEOUT_S = 3.0
 
 def run_lifecycle(run: Run) -> Steps:
     """Run all stages, or continue the run of a coordinator that was killed."""
-    stages = wait_for_agents, probe_devices, form_first_group, probe_unknown_links, make_first_plan
+    stages = wait_for_agents, probe_devices, survey_all, form_first_group, make_first_plan
     for stage in (reconnect_members,) if run.membership.is_reconnecting else stages:
         if not (run.stop_reason or run.progress.script_end_reason):
             yield from stage(run)
@@ -147,13 +146,12 @@ def probe_devices(run: Run) -> Steps:
 
 
 def form_first_group(run: Run) -> Steps:
-    """Form a group of all agents, which hold the same parameters."""
+    """Form a group of all measured agents, which hold the same parameters."""
     membership = run.membership
-    yield from probe_hosts(run, membership.members)
-    reject_unreachable(run)
-    yield from choose_transport(run, membership.members.keys())
-    membership.up_to_date = set(membership.members)
-    yield from form_group(run, sorted(membership.members), at_once=False)
+    surveyed = newcomers(run) or sorted(membership.members)
+    yield from choose_transport(run, surveyed)
+    membership.up_to_date = membership.members.keys() & surveyed
+    yield from form_group(run, surveyed, at_once=False)
 
 
 def make_first_plan(run: Run) -> Steps:
@@ -202,6 +200,7 @@ def reconnect_members(run: Run) -> Steps:
     # An interrupted run also waits, because its agents hold the state that it must save.
     yield Wait(lambda: not missing(), "agents to reconnect", missing, timeout_s=RECONNECT_TIMEOUT_S)
     membership.is_reconnecting, membership.up_to_date = False, with_state()
+    membership.survey.is_active = True
     if membership.server.is_missing and SERVER not in membership.reported_dead:
         replace_server(run, f"not connected within {RECONNECT_TIMEOUT_S:.0f} s")
     if was_finished(run):
@@ -426,12 +425,12 @@ def wait_for_others(run: Run) -> Steps:
         return
     if run.progress.ledger.next_round - 1 > run.results.last_saved_round:
         request_checkpoint(run)
-    # A silent agent is restarted only after it has been evicted.
-    evict_s = EVICT_AFTER_S if run.membership.suspects else 0.0
-    timeout_s = run.job.agents.join_timeout_s + evict_s
-    reason = run.planning.waiting_reason
+    timeout_s, reason = _patience_for_others_s(run), run.planning.waiting_reason
     text = f"Waiting up to {timeout_s:g} s for other agents. {reason}"
     run.outbox.log(events.RunWarning(text=text))
+
+    for back_off in run.membership.back_offs.values():  # nobody else can be delayed by them now
+        back_off.until_s = min(back_off.until_s, run.now_s + FIRST_WAIT_S)
 
     def can_continue() -> bool:
         has_changed = newcomers(run) or run.membership.leaving_names
@@ -440,11 +439,19 @@ def wait_for_others(run: Run) -> Steps:
     def joining() -> list[str]:
         members = run.membership.members
         unmeasured = [name for name, member in members.items() if member.device is None]
-        return [*run.membership.loading_names, *unmeasured]
+        return [*run.membership.loading_names, *unmeasured, *run.membership.survey.measuring_names]
 
     yield Wait(can_continue, "other agents", joining, timeout_s=timeout_s)
     if not can_continue():
         raise JobError(reason)
+
+
+def _patience_for_others_s(run: Run) -> float:
+    membership, timeout_s = run.membership, run.job.agents.join_timeout_s
+    if membership.absent or any(map(run.is_remote, membership.suspects)):
+        return max(timeout_s, ABSENCE_LIMIT_S)
+    # A silent agent is restarted only after it has been evicted.
+    return timeout_s + (EVICT_AFTER_S if membership.suspects else 0.0)
 
 
 def save_for_leaving_agents(run: Run) -> Steps:

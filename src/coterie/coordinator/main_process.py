@@ -28,7 +28,7 @@ def required_agent(run: Run) -> str:
 def follow_group(run: Run) -> None:
     """Give the role to the first member of a group that has just formed, and report a change."""
     group, progress = run.membership.group, run.progress
-    if run.job.script is None or group.only_probes:
+    if run.job.script is None:
         return
     name = group.members[0]
     if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:

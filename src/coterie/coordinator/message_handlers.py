@@ -20,6 +20,7 @@ from coterie.coordinator.admission import (
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.decisions.prediction_errors import record_fluctuation
 from coterie.coordinator.main_process import release_output
+from coterie.coordinator.reconnects import handle_heartbeat
 from coterie.coordinator.rounds.evaluate_and_save import (
     find_successor,
     handle_scores,
@@ -28,11 +29,14 @@ from coterie.coordinator.rounds.frozen_weights import (
     send_withheld_checkpoint,
 )
 from coterie.coordinator.rounds.receive_files import handle_chunk, handle_offer
-from coterie.coordinator.rounds.regroup import handle_reachability
+from coterie.coordinator.rounds.survey_links import (
+    advance_survey,
+    handle_links,
+    handle_reachability,
+)
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.membership import GroupMembership
-from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
@@ -44,7 +48,7 @@ from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
 from coterie.transport.control.messages import OUT_OF_MEMORY, SERVER, Stop
-from coterie.world import Device, Layer, Link
+from coterie.world import Device, Layer
 
 MAX_SKIPPED_ROUNDS = 3  # in a row
 
@@ -54,8 +58,7 @@ def handle_message(run: Run, name: str, message: Any) -> None:
     match message:
         case messages.Heartbeat():
             if name in run.membership.members:
-                detector = run.membership.members[name].detector
-                detector.record_computing(message.computing_s, run.now_s)
+                handle_heartbeat(run, name, message)
         case messages.Hello():
             handle_hello(run, message)
         case messages.Reconnected():
@@ -78,18 +81,20 @@ def handle_message(run: Run, name: str, message: Any) -> None:
 
 def _handle_reply(run: Run, name: str, message: Any) -> None:
     """Handle a response to one of the coordinator's requests."""
-    membership, outbox = run.membership, run.outbox
     match message:
         case messages.StepProfile():
             _handle_step_profile(run, name, message)
+            advance_survey(run)
         case messages.HostReachability():
-            handle_reachability(membership, outbox, name, message)
+            handle_reachability(run, name, message)
+            advance_survey(run)
         case messages.LinkMeasurements():
-            _handle_links(run.measurements, outbox, name, message)
+            handle_links(run, name, message)
+            advance_survey(run)
         case messages.GroupFormed():
             _handle_group_formed(run, name, message)
         case messages.RoundAborted():
-            _handle_round_aborted(membership, name, message, run.now_s)
+            _handle_round_aborted(run.membership, name, message, run.now_s)
         case messages.RoundSkipped():
             _handle_round_skipped(run, name, message)
         case messages.Scores():
@@ -145,23 +150,12 @@ def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
     """Return an agent's share of the memory of its machine or GPU."""
 
     def device_of(hello: messages.Hello) -> tuple[str, str]:
-        return hello.endpoint.rpartition(":")[0], hello.device
+        return hello.machine_id or hello.endpoint.rpartition(":")[0], hello.device
 
     own_hello = membership.members[name].hello
     hellos = [member.hello for member in membership.members.values()]
     num_sharing = sum(device_of(hello) == device_of(own_hello) for hello in hellos)
     return share_bytes(own_hello.allowed_bytes, own_hello.memory_bytes, num_sharing)
-
-
-def _handle_links(
-    measurements: Measurements, outbox: Outbox, name: str, message: messages.LinkMeasurements
-) -> None:
-    for peer, latency_s, bytes_per_s in message.links:
-        a, b = sorted((name, peer))
-        link = Link(a, b, latency_s, bytes_per_s)
-        measurements.links[frozenset((name, peer))] = link
-        outbox.log(events.LinkMeasured(**asdict(link)))
-    measurements.links_probed_by.add(name)
 
 
 # -- the group -----------------------------------------------------------------------------------
@@ -171,12 +165,17 @@ def _handle_round_aborted(
     membership: GroupMembership, name: str, message: messages.RoundAborted, now_s: float
 ) -> None:
     """Record an aborted round. The group is formed again unless a failure explains it soon."""
-    if name in membership.members and membership.members[name].is_outdated:
+    group = membership.group
+    is_joining = name in group.members and message.group_version == group.version
+    if name in membership.members and membership.members[name].is_outdated and not is_joining:
         return
     # Rounds of an earlier group may still be in progress, unless it was replaced at once.
-    is_resolved = message.group_version < membership.recovered_version
-    if not is_resolved and not membership.is_aborted and membership.abort_reported_at_s is None:
-        membership.abort_reported_at_s = now_s
+    if message.group_version < membership.recovered_version or membership.is_aborted:
+        return
+    if membership.abort_reported_at_s is None:
+        membership.abort_reported_at_s, membership.first_to_abort = now_s, name
+    if message.unreachable != name and {name, message.unreachable} <= membership.members.keys():
+        membership.broken_pairs.append((name, message.unreachable))
 
 
 def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None:
@@ -196,8 +195,9 @@ def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None
     if name == SERVER:
         return
     membership.members[name].is_outdated = False
-    if not membership.group.only_probes:
-        membership.up_to_date.add(name)
+    membership.up_to_date.add(name)
+    if (back_off := membership.back_offs.get(name)) is not None:
+        back_off.working_since_s = min(back_off.working_since_s, run.now_s)
     has_returned = name in membership.missing
     if has_returned or ack.has_restored_state:
         membership.missing.discard(name)

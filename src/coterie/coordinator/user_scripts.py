@@ -245,6 +245,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     have_others_trained = (progress.reported_rounds.keys() & run.membership.members.keys()) - {name}
     if not (have_others_trained or run.is_ending or run.stop_reason):
         report_output(run, name, message.output)
+        run.membership.survey.forget(name)
         run.membership.members.pop(name, None)  # it exits by itself, which is not a failure
         raise TrainingError(warning)
     run.outbox.log(events.RunWarning(text=warning))

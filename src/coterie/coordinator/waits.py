@@ -12,6 +12,7 @@ from coterie.planner.listing import format_names
 from coterie.runs.log import events
 
 REPORT_AFTER_S = 10.0
+REPORT_SILENCE_AFTER_S = 5.0  # of an awaited agent, however long the wait is expected to take
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,7 @@ class Wait:
     missing: Callable[[], Iterable[str]] = tuple  # the agents that are awaited
     expected_s: float = 0.0  # the normal duration, which is not reported
     timeout_s: float = math.inf  # the wait ends after this much silence
+    is_group_work: bool = False  # whether some member must be computing or sending meanwhile
 
     def describe(self) -> str:
         """Describe what the run is waiting for, and from which agents.
@@ -70,6 +72,11 @@ class WaitMonitor:
             text = f"waited {seconds:.0f} s for {self._wait.reason}"
             self._outbox.log(events.Waiting(text=text, members=[], seconds=seconds, over=True))
 
+    def group_work_s(self, now_s: float) -> float:
+        """Return how long the run has waited for its group's work, beyond the expected time."""
+        wait = self._wait
+        return now_s - self._began_s - wait.expected_s if wait.is_group_work else 0.0
+
     def is_over(self, now_s: float) -> bool:
         """Return whether the condition holds, or all awaited agents have been silent too long."""
         if self._wait.condition():
@@ -79,16 +86,24 @@ class WaitMonitor:
         return now_s > self._agents.last_sign_s(*self._wait.missing()) + self._wait.timeout_s
 
     def report(self, now_s: float) -> None:
-        """Log the current wait once it has taken 10 s longer than expected."""
+        """Log the current wait once it takes 10 s longer than expected, or an agent is silent."""
         seconds = now_s - self._began_s
-        if self._is_reported or seconds <= REPORT_AFTER_S + self._wait.expected_s:
+        if self._is_reported or seconds <= REPORT_SILENCE_AFTER_S:
+            return
+        silent = sorted(name for name in self._wait.missing() if self._is_silent(name, now_s))
+        if not silent and seconds <= REPORT_AFTER_S + self._wait.expected_s:
             return
         self._is_reported = True
+        note = f" (no response from {format_names(silent)})" if silent else ""
         self._outbox.log(
             events.Waiting(
-                text=self._wait.describe(),
+                text=self._wait.describe() + note,
                 members=sorted(self._wait.missing()),
                 seconds=seconds,
                 over=False,
             )
         )
+
+    def _is_silent(self, name: str, now_s: float) -> bool:
+        is_connected = self._agents.find(name) is not None
+        return is_connected and now_s > self._agents.last_sign_s(name) + REPORT_SILENCE_AFTER_S

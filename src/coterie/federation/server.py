@@ -151,6 +151,7 @@ class FederatedRun:
             )
         self._evaluate()
         self._save()
+        run.await_space()
         link_fields = link.round_fields()
         if reason != INTERRUPTED and not run.write_error:
             with suppress(_Stopped):

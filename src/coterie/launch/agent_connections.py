@@ -14,10 +14,12 @@ from coterie.runs.recorder import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import (
+    ECHO_TICKET,
     Goodbye,
     Heartbeat,
     Hello,
     Reconnected,
+    StateChunk,
     WhoAreYou,
     WireMessage,
 )
@@ -61,7 +63,13 @@ class AgentConnections:
                 elif not was_asked:
                     self._register(identity, hello)
             name = self._names.get(identity)
-            if name is not None:
+            if (
+                name is not None
+                and isinstance(message, StateChunk)
+                and message.ticket == ECHO_TICKET
+            ):
+                self._control_server.send(identity, message)
+            elif name is not None:
                 if isinstance(message, Heartbeat):
                     self._memory.record(name, message.memory_bytes)
                 yield name, message

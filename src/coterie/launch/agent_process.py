@@ -7,7 +7,7 @@ import json
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,7 @@ from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
+from coterie.coordinator.state.back_off import BackOff
 from coterie.errors import (
     EXIT_FAILED,
     EXIT_REFUSED,
@@ -51,6 +52,8 @@ from coterie.errors import (
     TrainingError,
     quoted,
 )
+from coterie.launch.agent_presence import AgentPresence
+from coterie.launch.full_disk import is_disk_full, wait_for_space
 from coterie.machine.addresses import address_towards, format_host_port
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.memory_limit import own_limit_bytes
@@ -81,6 +84,7 @@ from coterie.transport.data.kafka import KafkaTopic
 from coterie.transport.data.relay import ServerTransport
 from coterie.transport.fetch.client import FetchClient
 
+NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
 SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
 
 
@@ -132,7 +136,8 @@ def join_run(
 ) -> str:
     """Take part in a run until it ends, and return the reason why it ended.
 
-    If the run restarts from a checkpoint, this agent joins again as a new one.
+    If the run restarts from a checkpoint, or this machine's disk was full, this agent joins again
+    as a new one.
 
     Args:
         name: The agent's name.
@@ -146,10 +151,17 @@ def join_run(
     """
     # The parent process also starts the coordinator, and the watchdog notices if it ends.
     timeout_s = None if settings.watch.pid else CONNECT_TIMEOUT_S
-    reason, should_rejoin = _join_once(name, settings, rest_s, learner, timeout_s)
-    while should_rejoin:  # another coordinator is about to start
-        reason, should_rejoin = _join_once(name, settings, rest_s, None, None)
-    return reason
+    back_off = BackOff()
+    while True:
+        try:
+            reason, should_rejoin = _join_once(name, settings, rest_s, learner, timeout_s)
+            if not should_rejoin:
+                return reason
+        except (CoterieError, OSError) as error:
+            if not (settings.forwarder_endpoint and is_disk_full(error)) or was_terminated():
+                raise
+            wait_for_space(error, back_off)
+        learner = timeout_s = None  # another coordinator may be about to start
 
 
 def _join_once(
@@ -183,6 +195,11 @@ def _join_once(
         if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
             return _host_ranks(parsed, joined, forwarder, rest_s), False
         return _train(job, joined, settings, rest_s, learner)
+    except (JoinError, OSError) as error:
+        if client.should_rejoin:
+            return client.stop_reason, True
+        client.send(Goodbye(reason=quoted(error)))
+        raise
     finally:
         if transports is not None:
             transports.file_sender.close()
@@ -252,11 +269,12 @@ def _train(
 ) -> tuple[str, bool]:
     name, client, forwarder = joined.hello.name, joined.client, settings.forwarder_endpoint
     joined.transports.file_sender.serve(client, name)
-    executor = AgentEffectExecutor(name, client, joined.transports, rest_s)
-    connect = partial(FetchClient, settings.endpoint, joined.key, name)
-    data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
-    with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
-        return _run_job(job, joined, execute, learner)
+    with closing(AgentPresence(client, joined.transports)) as presence:
+        executor = presence.watching(AgentEffectExecutor(name, client, joined.transports, rest_s))
+        connect = partial(FetchClient, settings.endpoint, joined.key, name)
+        data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
+        with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
+            return _run_job(job, joined, execute, learner)
 
 
 def _run_job(
@@ -293,6 +311,8 @@ def _run_job(
         reason = run_effects(worker.run_loop(), execute)
     if worker.raised_reason:
         raise AgentFailed(worker.raised_reason)
+    if worker.failure is not None and is_disk_full(worker.failure):
+        raise worker.failure
     return _checked_end(client, reason), worker.should_rejoin
 
 
@@ -309,6 +329,12 @@ def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
     become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
     try:
         return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
+    except (CoterieError, OSError) as error:
+        if is_remote_agent() and is_disk_full(error) and not was_terminated():
+            relauncher.client.close()  # A script can start again only in a new process.
+            wait_for_space(error, BackOff(NUM_SCRIPT_FAILURES))
+            relauncher.restart()
+        raise
     finally:
         flush_open_files()  # The garbage collector may close a file before its buffer.
         relauncher.follow()

@@ -80,6 +80,7 @@ from coterie.transport.control.rank_messages import Relaunch
 from coterie.transport.fetch.broker import FetchBroker
 
 TICK_S = 0.1
+MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
 HEARTBEAT_S = 2.0
 SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
 
@@ -122,6 +123,7 @@ class CoordinatorProcess:
         self._early_output = EarlyOutput()
         self._kill_at_s: float | None = None
         self._next_heartbeat_s = self._last_chunk_s = 0.0
+        self._awake_s = time.monotonic()
         self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
         self.skipped_warning = ""  # why a newer checkpoint was skipped
 
@@ -152,14 +154,23 @@ class CoordinatorProcess:
                     self._handle_requests()
                     self._receive_messages()
                     self._handle_exits()
-                    self.coordinator.tick(time.monotonic())
+                    self.coordinator.tick(self._now_s())
                     self._inject_drill_fault()
                     self._send_heartbeats()
                     self._flush()
                     self._update_backup()
+                self._recorder.await_space()
                 self._finish_backup()
                 self._await_script_exits(wakeup_socket)
             return self._finish()
+
+    def _now_s(self) -> float:
+        """Return the time, and excuse the agents' silence while this process was not listening."""
+        now_s = time.monotonic()
+        if (pause_s := now_s - self._awake_s) > MIN_PAUSE_S:
+            self.coordinator.run.membership.excuse_pause(pause_s, now_s)
+        self._awake_s = now_s
+        return now_s
 
     def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
         """Wait for the threads and `atexit` handlers of the user's script, which may save files."""
@@ -260,11 +271,11 @@ class CoordinatorProcess:
             if isinstance(message, StateChunk | FileOffer):
                 self._last_chunk_s = time.monotonic()
             if isinstance(message, BadMessage):
-                self.coordinator.reject(name, str(message), time.monotonic())
+                self.coordinator.reject(name, str(message), self._now_s())
             elif isinstance(message, Relaunch):
                 self._relaunch(name, message)
             else:
-                self.coordinator.receive(name, message, time.monotonic())
+                self.coordinator.receive(name, message, self._now_s())
             self._flush()
 
     def _relaunch(self, name: str, request: Relaunch) -> None:
@@ -291,9 +302,9 @@ class CoordinatorProcess:
         for ended in self._agents.reap(time.monotonic(), restart_after_s):
             if ended.start_failure and not self.coordinator.run.has_begun:
                 self.coordinator.run.fail(ended.start_failure)
-            self.coordinator.handle_loss(ended.name, ended.reason, time.monotonic())
+            self.coordinator.handle_loss(ended.name, ended.reason, self._now_s())
         for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
-            if self.coordinator.confirm_loss(name, reason, since_s, time.monotonic()):
+            if self.coordinator.confirm_loss(name, reason, since_s, self._now_s()):
                 del self._agents.unreachable_agents[name]
         if self._agents.startup_error and not self.coordinator.run.has_begun:
             self.coordinator.run.fail(self._agents.startup_error)

@@ -14,6 +14,8 @@ save and stop requests, the summary and the exit code.
 from __future__ import annotations
 
 import math
+import shutil
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -33,14 +35,16 @@ from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, Checkpoin
 from coterie.runs.checkpoints.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.requests import take_request
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log import events
-from coterie.runs.log.event_log import BufferedEventLog
+from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog
 from coterie.runs.log.event_text import EventCallback
 
 REQUEST_INTERVAL_S = 0.1  # between two checks for save and stop requests
+SPACE_TIMEOUT_S, SPACE_RETRY_S = 3600.0, 2.0
 KEPT_WITHOUT_JOB = 2  # checkpoints
 MIN_MEMORY_CHANGE = 0.05
 MEMORY_INTERVAL_S = 5.0  # memory use fluctuates within each step
@@ -90,6 +94,7 @@ class RunRecorder:
         num_kept = job.keep_checkpoints if job else KEPT_WITHOUT_JOB
         self._writer = CheckpointWriter(folder, num_kept, clock or time.perf_counter)
         self.is_interrupted = self.is_save_requested = self._is_running = False
+        self._has_given_up = False  # on a full disk
         self.write_error = ""  # why the newest checkpoint could not be written
         self.save_cost_s = 0.0  # how long training paused for the last checkpoint
         self._last_written: Path | None = None
@@ -266,12 +271,49 @@ class RunRecorder:
 
     # -- the end ----------------------------------------------------------------------------------
 
+    def await_space(self) -> None:
+        """Wait until what a full disk has refused is written, since it would otherwise be lost.
+
+        The run gives up if it is interrupted, or after `SPACE_TIMEOUT_S`.
+        """
+        self.log_written(wait=True)
+        if not (self._writer.unwritten_bytes or self._log.flush()) or self._has_given_up:
+            return
+        began_s = due_s = time.monotonic()
+        with suppress(KeyboardInterrupt):
+            while self._writer.unwritten_bytes or self._log.flush():
+                if self.is_interrupted or time.monotonic() >= began_s + SPACE_TIMEOUT_S:
+                    break
+                if time.monotonic() >= due_s:
+                    self._retry_writes(is_first=due_s == began_s)
+                    due_s = time.monotonic() + SPACE_RETRY_S
+                    continue
+                mark_alive()
+                time.sleep(REQUEST_INTERVAL_S)
+                self.poll_requests()
+        self._has_given_up = bool(self._writer.unwritten_bytes or self._log.flush())
+
+    def _retry_writes(self, is_first: bool) -> None:
+        num_bytes = self._writer.unwritten_bytes
+        if shutil.disk_usage(self.folder).free > num_bytes:
+            self._writer.retry()
+            self.log_written(wait=True)
+        if is_first and (self._writer.unwritten_bytes or self._log.flush()):
+            size = format_size(max(num_bytes, 10**6), "MB")
+            text = (
+                f"The run is waiting for {size} of free space on the disk of {self.folder}, to "
+                "save its results. Press Ctrl-C to give them up."
+            )
+            with suppress(OSError):  # The log cannot be written, so screens would not show it.
+                print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
+
     def finish(
         self, reason: str, summary: events.Summary | None = None, failure: str = ""
     ) -> RunEnd:
         """Log the summary and the `stopped` event.
 
-        A run also fails if its last checkpoint or some of its events could not be written.
+        A run also fails if its last checkpoint or some of its events could not be written. On a
+        full disk, it first waits for space.
 
         Args:
             reason: The limit that was reached, or `INTERRUPTED`.
@@ -279,6 +321,8 @@ class RunRecorder:
             failure: The error that ended the run, which the caller has already logged.
         """
         results: dict[str, Any] = {}
+        if reason != INTERRUPTED:
+            self.await_space()
         saved = self.newest_checkpoint()
         self._is_running = False
         if self.write_error and not failure:

@@ -210,10 +210,9 @@ def test_other_frozen_weights_are_replaced_by_those_of_the_majority(env: Any, od
     assert_equal_weights(group)
 
 
-def test_nothing_is_sent_at_first_nor_in_a_group_that_only_probes(env: Any) -> None:
+def test_nothing_is_sent_at_first(env: Any) -> None:
     group = make_group(env, "abc")
     train_pair(env, group)
-    group.send(env.membership(2, "a", "b", "c", only_probes=True))
     assert (group.sent_bytes, group.rounds()) == (0, [2, 2, 0])
 
 

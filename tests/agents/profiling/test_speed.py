@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.profiling.links import PROBE_SIZES_BYTES, probe_links
 from coterie.agents.profiling.speed import (
     MAX_STEPS,
     MIN_STEPS,
     fitting_fraction,
     probe_steps,
 )
-from coterie.agents.runtime import effects
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
-from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile
+from coterie.transport.control.messages import ProbeSteps, StepProfile
 from tests.agents.conftest import run_on_virtual_clock
 
 PAIRS = TensorDataset(torch.randn(40, 8), torch.zeros(40, dtype=torch.long))
@@ -157,51 +153,3 @@ def test_the_part_of_a_batch_that_fits_follows_from_shapes() -> None:
     fitting = fitting_fraction(learner(), batch=10_000, free_bytes=400_000)
     assert 0.1 < fitting < 0.5
     assert fitting_fraction(learner(), batch=10_000, free_bytes=1e9) == 0, "it should have fitted"
-
-
-def two_ends(latency_s: float, bytes_per_s: float, bucket_bytes: int = 0) -> list[LinkMeasurements]:
-    """Both members of a link, in lockstep on one clock."""
-    membership = Membership(version=3, members=("a", "b"), store_endpoint="")
-    run_loops = {name: probe_links(name, membership) for name in membership.members}
-    answers: dict[str, Any] = dict.fromkeys(run_loops)
-    ended: dict[str, LinkMeasurements] = {}
-    meeting: dict[str, effects.SendTensor | effects.ReceiveTensor] = {}
-    now_s = 0.0
-    while run_loops.keys() - ended.keys():
-        for name in run_loops.keys() - ended.keys() - meeting.keys():
-            try:
-                effect = run_loops[name].send(answers[name])
-            except StopIteration as end:
-                ended[name] = end.value
-                continue
-            answers[name] = now_s
-            if isinstance(effect, effects.SendTensor | effects.ReceiveTensor):
-                meeting[name] = effect
-        if len(meeting) == 2:
-            (given,) = [e for e in meeting.values() if isinstance(e, effects.SendTensor)]
-            num_bytes = given.vector_N.numel() * given.vector_N.element_size()
-            now_s += latency_s + max(0, num_bytes - bucket_bytes) / bytes_per_s
-            answers = dict.fromkeys(run_loops, given.vector_N)
-            meeting.clear()
-    return [ended["a"], ended["b"]]
-
-
-def test_a_link_is_reported_once_with_latency_and_bandwidth() -> None:
-    leader, other = two_ends(latency_s=0.01, bytes_per_s=1e6)
-    ((peer, latency_s, bytes_per_s),) = leader.links
-    assert (leader.group_version, peer, other.links) == (3, "b", ())
-    assert latency_s == pytest.approx(0.01, rel=1e-3)
-    assert bytes_per_s == pytest.approx(1e6, rel=1e-3)
-
-
-@pytest.mark.parametrize("mbit", [2, 10, 20, 100, 300])
-def test_traffic_shaping_does_not_raise_the_measured_bandwidth(mbit: float) -> None:
-    true_per_s = mbit * 1e6 / 8
-    bucket_bytes = int(max(1 << 14, 0.008 * true_per_s))  # the burst of a traffic shaper
-    ((_, _, bytes_per_s),) = two_ends(0.0005, true_per_s, bucket_bytes)[0].links
-    assert bytes_per_s == pytest.approx(true_per_s, rel=0.06)
-
-
-def test_a_bandwidth_beyond_the_clock_stays_finite() -> None:
-    ((_, _, bytes_per_s),) = two_ends(latency_s=0.01, bytes_per_s=1e15)[0].links
-    assert 0 < bytes_per_s <= PROBE_SIZES_BYTES[-1] / 1e-6

@@ -260,3 +260,35 @@ def test_the_summary_qualifies_a_restart_that_took_no_step():
     _, correction, age = cluster.run.summary().notes
     assert correction == "It loads its own checkpoint."
     assert "may be older" in age
+
+
+def test_ranks_restart_when_an_agent_has_a_new_address():
+    cluster = Cluster()
+    cluster.train(30)
+    cluster.report("pc", store_endpoint="pc-on-wifi:1")
+    cluster.wait(3)
+    assert (cluster.run.attempt.number, cluster.ranks) == (2, {HOME: [0], "pc": [1]})
+
+
+def test_ranks_restart_without_one_end_of_a_broken_link():
+    cluster = Cluster({HOME: 1, "mac": 1, "pc": 1})
+    cluster.train(30)
+    cluster.report("pc", exits={cluster.ranks["pc"][0]: CUT_OFF})
+    cluster.wait(3)
+    for name, order in cluster.sent:
+        if isinstance(order, messages.ProbeHosts):
+            hosts = {peer: {name, peer} != {"pc", HOME} for peer in order.endpoints}
+            cluster.send(name, messages.HostReachability(hosts=hosts))
+    cluster.wait(1)
+    assert cluster.ranks.keys() == {HOME, "mac"}
+    ((name, notice),) = [each for each in cluster.sent if isinstance(each[1], messages.SetAside)]
+    assert (name, notice.reason) == ("pc", f"It cannot connect to {HOME}.")
+
+
+def test_running_ranks_say_which_silent_agent_they_wait_for():
+    cluster = Cluster()
+    cluster.wait(30)
+    assert "waiting" not in cluster.screen
+    del cluster.statuses["pc"]
+    cluster.wait(7)
+    assert "no response from pc" in cluster.screen

@@ -29,7 +29,7 @@ def test_newcomers_join_between_rounds(harness):
     assert not h.run.progress.ledger.is_idle
     assert h.memberships == [("a", "b", "c")]
     h.run_until_sent(messages.Membership, to="d")
-    assert h.run.progress.ledger.is_idle
+    assert not h.run.progress.ledger.is_idle, "the others have not waited for its measurements"
     assert not h.messages_of(messages.Membership)[-1].at_once
     assert h.memberships[-1] == ("a", "b", "c", "d")
     h.run_until_sent(messages.Block, to="d")
@@ -90,7 +90,7 @@ def test_a_loss_while_a_newcomer_joins_delays_it(harness):
     h.kill("b")
     h.run_until_sent(messages.Block, to="d")
     assert h.memberships[-2:] == [("a", "c"), ("a", "c", "d")]
-    assert [d["cause"] for d in h.events_of("decision")][1:] == ["b was lost", "d joined"]
+    assert [d["cause"] for d in h.events_of("decision")][-2:] == ["b was lost", "d joined"]
 
 
 def test_no_member_copies_parameters_of_a_newcomer(harness):
@@ -204,15 +204,15 @@ def test_newcomers_measure_links_to_agents_that_are_left_out(harness, num_newcom
 
 def test_only_unknown_links_are_probed(harness):
     h = harness(until=ENDLESS).run_until_training()
-    assert len(h.messages_of(messages.ProbeLinks)) == 3
+    assert len(h.messages_of(messages.ProbeLink)) == 3
     h.kill("b")
     h.run_until_sent(messages.Block)
     h.connect("b")
     h.run_until_sent(messages.Block, to="b")
-    assert len(h.messages_of(messages.ProbeLinks)) == 3
+    assert len(h.messages_of(messages.ProbeLink)) == 3
     h.connect("d")
     h.run_until_sent(messages.Block, to="d")
-    assert len(h.messages_of(messages.ProbeLinks)) == 3 + 4
+    assert len(h.messages_of(messages.ProbeLink)) == 3 + 3
 
 
 def test_all_who_were_lost_together_are_named(harness):

@@ -290,3 +290,27 @@ def test_an_agent_that_receives_sigterm_sends_its_states_which_are_saved_at_once
     assert run.run.outbox.checkpoints[-1].meta["steps"] == {"greek": 5}
     connect(run, "b", 0.4)
     assert placement(run) == {"greek": "b"}
+
+
+def test_an_agent_that_reconnects_is_asked_once_for_its_learners() -> None:
+    run = make_coordinator()
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    for now_s in (0.5, 1.0, 1.5):
+        run.receive("a", Heartbeat(num_connections=2), now_s)
+        if "a" not in run.run.membership.members:
+            connect(run, "a", now_s)
+    assert [m.kind for _, m in run.run.outbox.messages].count("who-are-you") == 1
+    assert set(placement(run).values()) == {"a"}
+
+
+def test_a_run_without_agents_says_so_and_ends_after_an_hour() -> None:
+    run = make_coordinator()
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    for now_s in (2.0, 20.0, 3000.0):
+        run.tick(now_s)
+    assert "an agent to train the tasks: a" in dict(run.run.outbox.events)["waiting"]["text"]
+    assert not run.run.is_done
+    run.tick(3700.0)
+    assert "No agent has been connected" in run.run.failure

@@ -51,10 +51,12 @@ def test_two_agents_that_cannot_connect_need_a_server(harness):
     assert h.times_trained() == {epoch: {1} for epoch in range(3)}
 
 
-def test_a_connection_that_fails_in_one_direction_needs_a_server(harness):
+def test_a_connection_that_fails_in_both_directions_needs_a_server(harness):
     h = cut(harness)
     h.connect()
-    h.run.membership.dial_results[("b", "a")] = False
+    h.run.membership.dial_results["b", "a"] = False
+    assert h.run.membership.unreachable_pairs("abc") == ()
+    h.run.membership.dial_results["a", "b"] = False
     assert h.run.membership.unreachable_pairs("abc") == (("a", "b"),)
     assert h.run.membership.unreachable_pairs("bc") == ()
 
@@ -110,14 +112,16 @@ def test_a_requested_peer_to_peer_strategy_fails_before_the_start(harness):
     )
 
 
-def test_a_newcomer_that_cannot_follow_the_requested_strategy_is_rejected(harness):
+def test_a_newcomer_that_cannot_follow_the_requested_strategy_is_set_aside(harness):
     h = cut(harness, "bd", strategy="all-reduce", until=ENDLESS).run_until_training()
     h.connect("d")
-    h.run_until_sent(messages.Stop, to="d")
-    (refused,) = h.events_of("agent", member="d", state="refused")
-    assert "b and d cannot connect" in refused["reason"]
-    h.run_until(lambda: h.run.progress.ledger.committed > 100)
+    _, notice = h.run_until_sent(messages.SetAside, to="d")
+    assert "b and d cannot connect" in notice.reason
+    h.run_until(lambda: len(h.messages_of(messages.SetAside)) == 2)
+    assert h.messages_of(messages.SetAside)[-1].retry_s > 1.9 * notice.retry_s
     assert h.memberships == [("a", "b", "c")]
+    h.unreachable_pairs.clear()
+    h.run_until_sent(messages.Block, to="d")
 
 
 def test_an_unreachable_newcomer_needs_the_server(harness):

@@ -60,7 +60,7 @@ def test_steps_are_timed_at_two_sizes_up_to_the_whole_batch(job, batch, sizes):
 def test_messages_to_the_group_reach_connected_members_only(training_run):
     training_run.send_hello("d")
     training_run.run.membership.members.pop("b")
-    training_run.run.send_to_group(messages.ProbeLinks(group_version=1))
+    training_run.run.send_to_group(messages.FinishSync(group_version=1))
     assert [name for name, _ in training_run.run.outbox.messages] == ["a", "c"]
     training_run.run.outbox.messages.clear()
     training_run.run.send_to_all(messages.Stop(reason="x"))

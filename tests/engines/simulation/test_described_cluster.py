@@ -46,7 +46,7 @@ def test_the_first_decision_uses_the_described_speeds(played: Any, cluster: Clus
     logged = played("all-reduce", num_epochs=1, engine=on(cluster), batch=BATCH)
     believed = logged.run.planning.decisions[0].world
     described = cluster.world(BATCH, NUM_TRAIN, num_values=15)
-    assert set(believed.links) == set(described.links)
+    assert set(believed.links) >= set(described.links)
     for found, wanted in zip(believed.devices, described.devices, strict=True):
         assert found.name == wanted.name
         assert found.max_batch == wanted.max_batch

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from coterie.agents.group import worker as pushing
-from coterie.coordinator.coordinator import STUCK_S
+from coterie.coordinator.state.agents import STUCK_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.sync.parser import parse

@@ -33,7 +33,7 @@ from coterie.agents.group.timed_state import RoundClock
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.file_sender import FileSender
-from coterie.errors import TrainingError
+from coterie.errors import CoterieError, TrainingError
 from coterie.leases import Lease
 from coterie.sync import fragments
 from coterie.sync.parser import parse
@@ -129,6 +129,7 @@ class GroupMember:
     incoming: FileAssembler = field(default_factory=FileAssembler)  # another agent's state
     batch_in_progress: int = 0  # the size of the batch that is being computed
     raised_reason: str = ""  # the last exception of the user's code, if there was one
+    failure: CoterieError | None = None  # that has ended the run loop
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
     script_state: CarriedState | None = None
     is_computing: bool = False  # whether a round's update is being computed

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
+import sys
 from collections import Counter, OrderedDict
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -23,7 +24,7 @@ from coterie.agents.frozen_weights import describe_frozen
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.runtime import effects
-from coterie.errors import Aborted, CoterieError, TrainingError
+from coterie.errors import Aborted, CoterieError, PeerUnreachable, TrainingError
 from coterie.sync.exchange import SyncResult
 from coterie.training.serialization import Concatenation, pack_state, unpack_state
 from coterie.training.snapshot import Snapshot
@@ -68,10 +69,16 @@ class MemberProgress(NamedTuple):
 
 
 def wait_for_membership(member: GroupMember) -> effects.EffectGenerator[None]:
-    """After an aborted collective, keep the contribution and wait for the next membership."""
+    """Report the `Aborted` error that is being handled, and wait for the next membership.
+
+    The agent keeps its contribution.
+    """
+    peer = error.peer if isinstance(error := sys.exception(), PeerUnreachable) else ""
     member.aborted_at_s = yield effects.Now()
     yield from member.send_report()
-    yield effects.SendMessage(RoundAborted(group_version=member.membership.version))
+    yield effects.SendMessage(
+        RoundAborted(group_version=member.membership.version, unreachable=peer)
+    )
     while not (yield from handle_interrupt(member)):
         continue
 
@@ -120,8 +127,6 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             has_restored_state = member.server_params.address != membership.server_address and (
                 yield from pull_params(member)
             )
-        elif membership.only_probes:
-            has_restored_state = False
         else:
             has_restored_state = yield from align_members(member)
             member.buffers.start_group(member.committed_round)

@@ -35,7 +35,6 @@ from coterie.agents.group.step import (
     train_round,
 )
 from coterie.agents.group.timed_rounds import train_timed_block
-from coterie.agents.profiling.links import probe_links
 from coterie.agents.profiling.speed import probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.file_sender import FileCopy
@@ -58,11 +57,8 @@ from coterie.transport.control.messages import (
     Evaluate,
     FinishSync,
     Goodbye,
-    HostReachability,
     Membership,
     OfferEpoch,
-    ProbeHosts,
-    ProbeLinks,
     ProbeSteps,
     RunFailed,
     Scores,
@@ -73,6 +69,7 @@ from coterie.transport.control.messages import (
     Stop,
     UserEpochStarted,
     UserLoopEnded,
+    Welcome,
     WhoAreYou,
 )
 from coterie.types import Layout
@@ -111,6 +108,7 @@ class Worker(GroupMember):
             yield effects.SendMessage(Goodbye(reason=self.raised_reason))
             return str(stop)
         except CoterieError as error:
+            self.failure = error
             yield effects.SendMessage(RunFailed(reason=f"{self.name}: {error}"))
             return str(error)
 
@@ -146,11 +144,8 @@ class Worker(GroupMember):
                 _free_scratch_copy(self.layout)
                 cores = {"cores": self.get_granted_cores()}
                 yield effects.SendMessage(profile.model_copy(update=cores))
-            case EndProbe():
-                pass  # the probe has ended already
-            case ProbeHosts(endpoints=endpoints):
-                hosts = yield effects.CheckReachable(endpoints)
-                yield effects.SendMessage(HostReachability(hosts=hosts))
+            case EndProbe() | Welcome():
+                pass  # The probe has ended already, or the welcome was repeated.
             case Membership():
                 if order.version > self.membership.version:
                     yield from self._change_membership(order)
@@ -168,12 +163,6 @@ class Worker(GroupMember):
 
     def _handle_group_order(self, order: Any) -> effects.EffectGenerator[None]:
         match order:
-            case ProbeLinks():
-                try:
-                    links = yield from probe_links(self.name, self.membership)
-                    yield effects.SendMessage(links)
-                except Aborted:
-                    yield from wait_for_membership(self)
             case FinishSync():
                 yield from finish_sync(self)
                 yield from self.send_report()

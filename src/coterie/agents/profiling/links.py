@@ -1,84 +1,84 @@
-"""Measures an agent's links to other agents."""
+"""Tests and measures an agent's links in a thread, so that its training does not pause."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import combinations
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from queue import SimpleQueue
 
-import torch
-from torch import Tensor
+from coterie.errors import Aborted
+from coterie.transport.control.messages import (
+    ECHO_TICKET,
+    SERVER,
+    HostReachability,
+    LinkMeasurements,
+    ProbeHosts,
+    ProbeLink,
+    StateChunk,
+    WireMessage,
+)
+from coterie.transport.link_probe import LinkEstimate, probe_link
 
-from coterie.agents.runtime import effects
-from coterie.transport.control.messages import LinkMeasurements, Membership
-
-PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
-SLOW_TRIP_S = 0.1  # after a round trip this slow, larger probes add little
-VERY_SLOW_TRIP_S = 1.0  # the limit for the smallest probe
-NUM_PINGS = 5
-
-
-def probe_links(own_name: str, membership: Membership) -> effects.EffectGenerator[LinkMeasurements]:
-    """Measure the latency and the bandwidth of the link to each other agent."""
-    links = []
-    for a, b in combinations(membership.members, 2):
-        if own_name not in (a, b):
-            continue
-        peer = b if own_name == a else a
-        pings = []
-        for _ in range(NUM_PINGS):
-            pings.append((yield from _round_trip_s(own_name == a, peer, torch.zeros(1))))
-        timed = yield from _time_transfers(own_name == a, peer)
-        if own_name == a:
-            latency_s = min(pings) / 2  # longer ones waited for a processor
-            links.append((peer, latency_s, bandwidth_bytes_per_s(latency_s, timed)))
-    return LinkMeasurements(group_version=membership.version, links=tuple(links))
+Dial = Callable[[Mapping[str, str]], dict[str, bool]]
+Measure = Callable[[str, str], LinkEstimate]  # from a peer's name and contact
 
 
-def bandwidth_bytes_per_s(latency_s: float, timed: Sequence[tuple[int, float]]) -> float:
-    """Compute a link's bandwidth from pairs of bytes and round-trip seconds, in ascending order.
+class LinkProber:
+    """Responds to the coordinator's requests about links, one at a time."""
 
-    Traffic shaping lets the first bytes pass at once, so the time that the last bytes added is more
-    accurate, unless a processor was slow to receive the smaller message.
+    def __init__(self, send: Callable[[WireMessage], None], dial: Dial, measure: Measure) -> None:
+        self._send, self._dial, self._measure = send, dial, measure
+        self._orders = SimpleQueue[ProbeHosts | ProbeLink | None]()
+        self._echoes = deque[tuple[str, Future[None]]]()  # open ones, by their file names
+        self._num_echoes = 0
+        self._lock = threading.Lock()
+        threading.Thread(target=self._respond_to_all, name="links", daemon=True).start()
 
-    >>> bandwidth_bytes_per_s(0.5, [(100, 1.0), (1_100, 3.0)])
-    1000.0
-    """
-    most_bytes, seconds = timed[-1]
-    whole_per_s = most_bytes / max(seconds / 2 - latency_s, 1e-6)
-    if len(timed) == 1:
-        return whole_per_s
-    fewer_bytes, sooner_s = timed[-2]
-    return min(whole_per_s, (most_bytes - fewer_bytes) / max((seconds - sooner_s) / 2, 1e-6))
+    def intercept(self, message: object) -> bool:
+        """Take a message if it is meant for the prober, and return whether it was."""
+        if isinstance(message, ProbeHosts | ProbeLink):
+            self._orders.put(message)
+            return True
+        if not isinstance(message, StateChunk) or message.ticket != ECHO_TICKET:
+            return False
+        with self._lock:
+            if self._echoes and self._echoes[0][0] == message.file:
+                self._echoes.popleft()[1].set_result(None)
+        return True
 
+    def abort(self) -> None:
+        """End a measurement of the link to the coordinator, whose echoes may have been lost."""
+        with self._lock:
+            while self._echoes:
+                self._echoes.popleft()[1].set_exception(Aborted("an echo was lost"))
 
-def _time_transfers(
-    is_initiator: bool, peer: str
-) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time round trips of growing size, and stop early on a slow link."""
-    timed: list[tuple[int, float]] = []
-    for probe_bytes in PROBE_SIZES_BYTES:
-        vector = torch.zeros(probe_bytes // 4)
-        seconds = yield from _round_trip_s(is_initiator, peer, vector)
-        timed.append((probe_bytes, seconds))
-        is_slow = torch.tensor([seconds > (SLOW_TRIP_S if len(timed) > 1 else VERY_SLOW_TRIP_S)])
-        if is_initiator:
-            yield effects.SendTensor(peer, is_slow)
-        else:
-            is_slow = yield effects.ReceiveTensor(peer, is_slow)
-        if bool(is_slow):
-            return timed
-    retry_s = yield from _round_trip_s(is_initiator, peer, vector)
-    return [*timed[:-1], (probe_bytes, min(seconds, retry_s))]
+    def close(self) -> None:
+        self.abort()
+        self._orders.put(None)
 
+    def _respond_to_all(self) -> None:
+        while (order := self._orders.get()) is not None:
+            if isinstance(order, ProbeHosts):
+                self._send(HostReachability(hosts=self._dial(order.endpoints)))
+            else:
+                self._send(self._measurements(order))
 
-def _round_trip_s(
-    is_initiator: bool, peer: str, vector_N: Tensor
-) -> effects.EffectGenerator[float]:
-    began_s = yield effects.Now()
-    if is_initiator:
-        yield effects.SendTensor(peer, vector_N)
-        yield effects.ReceiveTensor(peer, vector_N.clone())
-    else:
-        yield effects.ReceiveTensor(peer, vector_N.clone())
-        yield effects.SendTensor(peer, vector_N)
-    return float((yield effects.Now()) - began_s)
+    def _measurements(self, order: ProbeLink) -> LinkMeasurements:
+        peer = order.peer
+        try:
+            link = probe_link(self._echo) if peer == SERVER else self._measure(peer, order.contact)
+        except Aborted:
+            return LinkMeasurements(peer=peer, links=())
+        return LinkMeasurements(peer=peer, links=((peer, link.round_trip_s / 2, link.bytes_per_s),))
+
+    def _echo(self, num_bytes: int) -> Future[None]:
+        self._num_echoes += 1
+        file, future = str(self._num_echoes), Future[None]()
+        with self._lock:
+            self._echoes.append((file, future))
+        self._send(
+            StateChunk(ticket=ECHO_TICKET, file=file, index=0, total=1, blob=bytes(num_bytes))
+        )
+        return future

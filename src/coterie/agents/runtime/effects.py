@@ -8,7 +8,7 @@ The operations of `sync.collective_ops` are effects too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -146,13 +146,6 @@ class SumWithinStep(WorkerEffect):
     """All-reduce a vector from within a computation. Waiting for it does not count as stuck."""
 
     vector_N: Tensor
-
-
-@dataclass(frozen=True)
-class CheckReachable(WorkerEffect):
-    """Try to connect to each host's address, and return which hosts responded."""
-
-    endpoints: Mapping[str, str]
 
 
 @dataclass(frozen=True)

@@ -221,8 +221,6 @@ class AgentEffectExecutor:
             case effects.ShareValue(key, value, when):
                 own = SharedValue(key=key, value=value, collected_in=when)
                 return self._share_value(own)
-            case effects.CheckReachable(endpoints):
-                return self._transports.dial(endpoints)
             case effects.AbandonCollective(handle):
                 return handle.leave()
         if self._client.inbox.has_urgent():

@@ -27,6 +27,8 @@ EARLY_S = 30.0  # Ranks that have trained for no longer than this are cheap to s
 def start_attempt(run: RanksRun, cause: str) -> None:
     """Start all ranks from the newest snapshot. `cause` says why earlier ranks have ended."""
     hosts = rank_hosts(run)
+    for name in sorted(run.statuses.keys() - {host.name for host in hosts}):
+        run.announce_back_off(name)
     counts = count_ranks(hosts, run.job.num_ranks, run.job.agents.use_all)
     run.num_attempts += 1
     orders = _orders(run, form_nodes(hosts, counts))
@@ -51,6 +53,7 @@ def start_attempt(run: RanksRun, cause: str) -> None:
 def rank_hosts(run: RanksRun) -> list[RankHost]:
     """Describe the agents that are ready, beginning with the one that should run rank 0."""
     names = sorted(run.statuses, key=lambda n: (run.is_remote(n), n != run.home, len(n), n))
+    names = [n for n in names if not run.membership.is_set_aside(n, run.now_s)] or names[:1]
     hellos = {name: run.membership.members[name].hello for name in names}
     # Containers on one kernel have the same machine ID, but neither its files nor its loopback.
     machines = {n: f"{host_of(each.endpoint)} {each.machine_id}" for n, each in hellos.items()}

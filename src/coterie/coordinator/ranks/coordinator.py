@@ -5,14 +5,17 @@ A new rank issues other collectives than one that has been training, so no rank 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
 from coterie.coordinator.ranks.attempts import check_memory, start_attempt
+from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
-from coterie.coordinator.ranks.run_state import Attempt, RanksRun
+from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
 from coterie.coordinator.state.agents import (
+    ABSENCE_LIMIT_S,
     EVICT_AFTER_S,
     AgentRecord,
     FailureDetector,
@@ -33,6 +36,7 @@ from coterie.transport.control.rank_messages import RankOrder, RanksSaved, RankS
 REPEAT_S = 2.0  # between equal orders
 SETTLE_S = 1.0  # The cause of a failure may be reported this much later than its consequences.
 SILENCE_S = 10.0  # An agent is lost after this silence if ranks have failed, or are about to start.
+REMOTE_SILENCE_S = 3.0  # It is shorter for a remote agent, which can return without a restart.
 LEAVE_S = 20.0  # Schedulers usually allow 30 s between SIGTERM and SIGKILL.
 NO_STEP_NOTE = (
     "The script took no new step after its last start. If it has loaded its own checkpoint, use "
@@ -101,10 +105,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         """Check for failures, and do whatever else is due."""
         run = self.run
         run.now_s = now_s
-        is_training = run.attempt is not None and run.attempt.failed_at_s is None
         for name in {*run.membership.members, *(run.attempt.ranks if run.attempt else ())}:
             silence_s = now_s - max(run.started_s, run.membership.last_sign_s(name))
-            if silence_s > (EVICT_AFTER_S if is_training else SILENCE_S):
+            if silence_s > self._silence_limit_s(name):
                 run.outbox.evicted += {name} & run.membership.members.keys()
                 self.handle_loss(name, f"silent for {silence_s:.1f} s", now_s)
         for name, deadline_s in [*self._leave_by_s.items()]:
@@ -112,6 +115,16 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 run.outbox.send(name, messages.Dismissal())
                 self.handle_loss(name, messages.LeaveRequest.REASON, now_s)
         self._advance()
+
+    def _silence_limit_s(self, name: str) -> float:
+        """Return the silence after which an agent is lost. Running ranks may survive an outage."""
+        run = self.run
+        if run.attempt is not None and run.attempt.failed_at_s is None:
+            return EVICT_AFTER_S
+        agent = run.membership.members.get(name)
+        if agent is None or name not in run.statuses or not run.is_remote(name):
+            return SILENCE_S
+        return min(SILENCE_S, max(REMOTE_SILENCE_S, agent.detector.patience_s))
 
     # -- messages ---------------------------------------------------------------------------------
 
@@ -131,6 +144,11 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
     def _handle_message(self, name: str, message: Any) -> None:
         run, attempt = self.run, self.run.attempt
         match message:
+            case messages.Heartbeat():
+                if run.membership.members[name].follow(message) and name not in run.statuses:
+                    run.outbox.send(name, run.make_welcome(name))  # It may have been lost.
+            case messages.HostReachability():
+                record_dials(run, name, message)
             case RankStatus():
                 self._handle_status(name, message)
             case messages.StateChunk() | FileOffer() if attempt and name == run.home:
@@ -158,10 +176,12 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
 
     def _handle_status(self, name: str, status: RankStatus) -> None:
         run, attempt, device = self.run, self.run.attempt, self.run.device_type(name)
-        run.statuses[name] = status
+        earlier, run.statuses[name] = run.statuses.get(name, status), status
         run.rank_bytes[device] = max(run.rank_bytes.get(device, 0), status.rank_bytes)
         if attempt is None or name not in attempt.ranks:
             return
+        if status.store_endpoint != earlier.store_endpoint and name not in attempt.lost_agents:
+            attempt.lost_agents.append(name)  # Its ranks listen on an address that is gone.
         if status.attempt != attempt.number:
             if not attempt.orders and name not in attempt.lost_agents:
                 attempt.lost_agents.append(name)  # Its ranks ended with the earlier coordinator.
@@ -183,6 +203,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run = self.run
         if not run.is_done and run.attempt is not None:
             self._follow(run.attempt)
+            self._waits.report(run.now_s)
         elif not run.is_done:
             self._start_if_ready()
         if not run.is_done:
@@ -192,6 +213,12 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run = self.run
         reason = "agents to run the ranks" if run.num_attempts else f"{run.num_agents} agents"
         self._waits.begin(Wait(lambda: run.attempt is not None, reason), run.now_s)
+
+    def _await_ranks(self) -> None:
+        """Report the wait for running ranks only if one of their agents is silent."""
+        run = self.run
+        names = [*run.attempt.ranks] if run.attempt else []
+        self._waits.begin(Wait(lambda: False, "the ranks", lambda: names, math.inf), run.now_s)
 
     def _start_if_ready(self) -> None:
         run, members = self.run, self.run.membership.members
@@ -207,10 +234,16 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         else:
             is_ready = len(run.statuses) >= run.num_agents and not any(map(run.is_local, starting))
         states = {members[name].detector.liveness(run.now_s) for name in run.statuses}
+        timeout_s = run.job.agents.join_timeout_s
+        if (
+            run.num_attempts and run.job.agents.remote
+        ):  # This machine may be the one that is offline.
+            timeout_s = max(timeout_s, ABSENCE_LIMIT_S)
         if is_ready and states == {Liveness.ALIVE}:
-            self._waits.end(run.now_s)
-            start_attempt(run, self._cause)
-        elif not is_ready and silence_s > (timeout_s := run.job.agents.join_timeout_s):
+            if settle_connections(run):
+                start_attempt(run, self._cause)
+                self._await_ranks()
+        elif not is_ready and silence_s > timeout_s:
             run.fail(
                 f"Only {len(run.statuses)} of {run.num_agents} agents joined within {timeout_s:g} "
                 "s. Start the others with `coterie join`, or raise `agents.join_timeout_s`."
@@ -259,6 +292,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             run.num_failures += not failure.is_from_skipping
             run.may_skip &= not failure.is_from_skipping
             self._abandon(failure.cause)
+            for name in filter(run.is_remote, attempt.lost_agents):
+                run.membership.count_failure(name, run.now_s, "it was lost")
+            run.dials = Dials(is_due=failure.is_from_network)
             if failure.full_agent:
                 run.max_ranks[failure.full_agent] = len(attempt.ranks[failure.full_agent]) - 1
             if failure.unfit_agent:

@@ -31,6 +31,7 @@ class Failure:
     may_retry: bool = True
     remedy: str = ""
     is_from_skipping: bool = False  # the finished steps of a checkpoint
+    is_from_network: bool = False
     full_agent: str = ""  # has run out of memory
     unfit_agent: str = ""  # cannot run the script, although other agents can
 
@@ -48,7 +49,7 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
         if finished := [number for number, each in attempt.exits.items() if not each.code]:
             remedy = "Give all ranks the same number of batches and collectives."
             return Failure(f"{cause} Rank {finished[0]} had already ended.", False, remedy)
-        return Failure(cause, remedy=NETWORK_REMEDY)
+        return Failure(cause, remedy=NETWORK_REMEDY, is_from_network=True)
     if end.fault == "memory":
         can_move = len(run.statuses) > 1 and attempt.ranks[agent] != [0]
         return Failure(cause, can_move, MEMORY_REMEDY, full_agent=agent)

@@ -45,6 +45,16 @@ class Attempt:
         return next(name for name, ranks in self.ranks.items() if rank in ranks)
 
 
+@dataclass
+class Dials:
+    """A test of the connections between the agents, which follows a failure of the network."""
+
+    is_due: bool = False
+    until_s: float | None = None  # set once the requests are sent
+    awaited: set[str] = field(default_factory=set)
+    failed: set[tuple[str, str]] = field(default_factory=set)
+
+
 class RanksRun(BaseRun):
     """A run of real ranks."""
 
@@ -54,6 +64,7 @@ class RanksRun(BaseRun):
         self.statuses: dict[str, RankStatus] = {}  # of the agents that are ready
         self.attempt: Attempt | None = None  # None while no rank runs
         self.num_attempts = self.num_failures = 0
+        self.dials = Dials()
         self.home = ""  # the agent of rank 0
         self.rank_bytes: dict[str, int] = {}  # the peak memory of a rank, by type of device
         self.max_ranks: dict[str, int] = {}  # of agents that have run out of memory
@@ -108,6 +119,8 @@ class RanksRun(BaseRun):
         if attempt.first_step_s is None:
             attempt.first_step_s = self.now_s
             self.proven.update(attempt.ranks)
+            for name in attempt.ranks.keys() & self.membership.back_offs.keys():
+                self.membership.back_offs[name].working_since_s = self.now_s
         if reason := progress.why_not_restorable:
             self.snapshot = None
             remedy = "After a failure, the script starts again and must load its own checkpoint."

@@ -21,6 +21,7 @@ from coterie.coordinator.rounds.schedule import (
     request_reports,
     train_for,
 )
+from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.progress import AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
@@ -193,6 +194,7 @@ def _request_scores(run: Run) -> Wait:
         "an agent to evaluate the model",
         lambda: evaluators,
         expected_s=2 * old_scores.seconds if old_scores else 0.0,
+        is_group_work=True,
     )
 
 
@@ -410,7 +412,8 @@ def request_copy(run: Run) -> None:
 def _idle_agents(run: Run) -> list[str]:
     """Return the connected agents that could train alone, fastest first."""
     membership = run.membership
-    idle = membership.members.keys() - set(membership.group.members)
+    outside = membership.members.keys() - set(membership.group.members)
+    idle = (name for name in outside if membership.liveness(name, run.now_s) is Liveness.ALIVE)
     devices = [device for name in idle if (device := membership.members[name].device) is not None]
     able = [device for device in devices if device.max_batch > 0]
     return [device.name for device in sorted(able, key=lambda d: (d.per_sample_s, d.name))]

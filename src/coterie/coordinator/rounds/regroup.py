@@ -1,14 +1,13 @@
 """Forms the group of training agents after a failure, when agents join, and when the plan changes.
 
-This includes measuring the links of a new group, and finding out whether it needs a server.
+This includes finding out whether a group needs a server.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from dataclasses import replace
-from itertools import combinations
 from typing import NoReturn
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
@@ -18,29 +17,23 @@ from coterie.coordinator.plaintext import warn_of_nccl
 from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
-from coterie.coordinator.state.base_run import Outbox
-from coterie.coordinator.state.membership import GroupMembership, pairs_to_dial
-from coterie.coordinator.state.planning import SYNC_COST_PRIOR, uses_server
+from coterie.coordinator.rounds.survey_links import survey_group_again
+from coterie.coordinator.state.membership import GroupMembership
+from coterie.coordinator.state.planning import SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_final, log_ledger
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
-from coterie.errors import JobError, StrategyError, TrainingError
+from coterie.errors import JobError, TrainingError
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
-from coterie.world import Link
 
-DEFAULT_BYTES_PER_S = 1e8
 SERVER_TIMEOUT_S = 60.0  # limit for a replacement server to start
 MAX_HARMLESS_SILENCE_S = 7.0  # the control connection closes after 8 s, which loses messages
 
 
-def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: bool = False) -> Steps:
-    """Form a group, and wait until its members have joined and agree on the parameters.
-
-    If `only_probes` is set, the group only measures its links, and each member keeps its own state.
-    """
+def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
+    """Form a group, and wait until its members have joined and agree on the parameters."""
     membership = run.membership
     present = [name for name in members if name in membership.members]
     present.sort(key=run.is_remote)  # the first member prints, evaluates and saves for the group
@@ -49,16 +42,15 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
         fall_back_to_checkpoint(run, run.final_failure or reason)
     # With local steps, the agents' optimizer states diverge.
     must_sync = run.planning.needs_equal_optimizers(run.layout) and not (
-        membership.has_equal_optimizers or at_once or only_probes
+        membership.has_equal_optimizers or at_once
     )
-    if not only_probes:
-        _note_holders(run, present)
+    _note_holders(run, present)
     if run.has_begun:
         run.progress.late_members |= set(present) - set(membership.group.members)
     warn_of_nccl(run, [membership.members[name].hello for name in present])
-    group = _next_group(run, present, at_once, must_sync)
-    membership.group = group.model_copy(update={"only_probes": only_probes})
+    membership.group = _next_group(run, present, at_once, must_sync)
     membership.is_aborted, membership.abort_reported_at_s = False, None
+    membership.broken_pairs.clear()
     membership.group_acks.clear()
     membership.digests.clear()
     membership.up_to_date.intersection_update(present)
@@ -72,6 +64,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
         lambda: membership.is_aborted or membership.group_acks.keys() >= awaited,
         "agents to join the group",
         lambda: awaited - membership.group_acks.keys(),
+        is_group_work=True,
     )
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
     if not membership.is_aborted:
@@ -87,15 +80,9 @@ def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
     raise TrainingError(reason)
 
 
-def _holders(membership: GroupMembership) -> list[str]:
-    """Return the group's members, except those that joined only to measure their links."""
-    group = membership.group
-    return [m for m in group.members if m in membership.up_to_date or not group.only_probes]
-
-
 def _note_holders(run: Run, members: list[str]) -> None:
     """Request a checkpoint if fewer agents hold the unsaved state from now on."""
-    results, holders = run.results, _holders(run.membership)
+    results, holders = run.results, run.membership.group.members
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     results.has_shrunk_since_save |= len(members) < len(holders) and has_news
     if len(members) > 1:
@@ -127,42 +114,15 @@ def _next_group(
         last_issued_round=run.progress.ledger.next_round - 1,
         needs_equal_optimizers=must_sync,
         at_once=at_once,
-        # The script has ended or raises an exception, so the current round cannot finish.
-        discards_work=at_once and bool(run.progress.script_end_reason or run.final_failure),
+        discards_work=at_once and not _can_finish_round(run, len(members)),
     )
 
 
-def probe_unknown_links(run: Run) -> Steps:
-    """Measure the group's links if any of them is unknown."""
-    links = run.measurements.links
-    members = run.membership.group.members
-    if run.membership.is_aborted or all(frozenset(p) in links for p in combinations(members, 2)):
-        return
-    if run.planning.is_asynchronous:
-        # Asynchronous agents have no direct links, so assume the slowest known one.
-        known = list(links.values())
-        bytes_per_s = min((link.bytes_per_s for link in known), default=DEFAULT_BYTES_PER_S)
-        latency_s = max((link.latency_s for link in known), default=0.0)
-        for a, b in combinations(sorted(members), 2):
-            links.setdefault(frozenset((a, b)), Link(a, b, latency_s, bytes_per_s))
-        return
-    yield from probe_links(run)
-
-
-def probe_links(run: Run) -> Steps:
-    """Measure the links between all members of the group."""
-    measurements, group = run.measurements, run.membership.group
-    measurements.has_doubtful_links = False
-    measurements.next_link_probe_s = run.now_s + measurements.link_probe_interval_s
-    measurements.links_probed_by.clear()
-    run.send_to_group(messages.ProbeLinks(group_version=group.version))
-
-    def missing() -> set[str]:
-        return set(group.members) - measurements.links_probed_by
-
-    yield Wait(
-        lambda: run.is_interrupted or not missing(), "agents to measure their links", missing
-    )
+def _can_finish_round(run: Run, num_members: int) -> bool:
+    """Return whether the scripts still run, and enough agents are left to agree on a result."""
+    strategy = run.planning.strategy
+    has_enough = strategy is None or num_members >= strategy.exchange.required_members()
+    return has_enough and not (run.progress.script_end_reason or run.final_failure)
 
 
 def reprobe_links(run: Run) -> Steps:
@@ -177,7 +137,9 @@ def reprobe_links(run: Run) -> Steps:
     run.outbox.log(events.LinksDoubted(text=text))
     measurements = run.measurements
     measurements.link_probe_interval_s *= 2
-    yield from probe_links(run)
+    measurements.has_doubtful_links = False
+    measurements.next_link_probe_s = run.now_s + measurements.link_probe_interval_s
+    yield from survey_group_again(run)
     if not run.is_interrupted:
         measurements.sync_cost = replace(
             SYNC_COST_PRIOR, intercept=measurements.sync_cost.intercept
@@ -199,7 +161,7 @@ def recover_group(run: Run) -> Steps:
     membership.server.is_used |= run.planning.is_asynchronous
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
-    survivors = survivors or continue_from_copy(run)
+    is_takeover, survivors = not survivors, survivors or continue_from_copy(run)
     ledger = run.progress.ledger
     plan = run.planning.plan
     old_members = {*membership.group.members, *(plan.shares if plan else ())}
@@ -211,9 +173,10 @@ def recover_group(run: Run) -> Steps:
         reissue_async_rounds(run)
     else:
         ack = next(ack for name, ack in membership.group_acks.items() if name != SERVER)
+        if is_takeover and ack.round < ledger.committed:
+            fall_back_to_checkpoint(run, "The copy of the model was lost on the network")
         ledger.roll_back(ack.round, ack.last_valid_round, membership.group.members)
     log_ledger(run)
-    yield from probe_unknown_links(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
     yield from replan(run, reason)
 
@@ -281,42 +244,21 @@ def wait_for_server(run: Run) -> Steps:
 
 
 def newcomers(run: Run) -> list[str]:
-    """Return the measured agents that are neither in the group nor idle by plan."""
-    outside = run.membership.members.keys() - set(run.membership.group.members)
-    candidates = sorted(outside - run.planning.left_out)
-    return [name for name in candidates if run.membership.members[name].device]
+    """Return the agents that are fully measured, and neither in the group nor idle by plan."""
+    membership = run.membership
+    outside = membership.survey.phases.keys() - {*membership.group.members} - run.planning.left_out
+    return sorted(name for name in outside if membership.survey.phases[name] == "done")
 
 
 def admit_newcomers(run: Run) -> Steps:
-    """Add newcomers to the group. They receive the parameters from an up-to-date member.
-
-    Idle agents join too if their links to a newcomer are unknown, since a plan compares all agents.
-    A large state is sent only to the agents that the next plan uses.
-    """
+    """Replan with the newcomers. The group is formed again only if the new plan uses them."""
     membership, arriving = run.membership, newcomers(run)
-    if not run.planning.is_asynchronous:
-        yield from drain_rounds(run)
-    yield from probe_hosts(run, [*membership.group.members, *arriving])
-    reject_unreachable(run)
-    arriving = [name for name in arriving if name in membership.members]
-    if membership.is_aborted or not arriving:
-        return
-    links = run.measurements.links
-    unlinked = [
-        name
-        for name in sorted(run.planning.left_out)
-        if any(frozenset((name, other)) not in links for other in arriving)
-    ]
-    candidates = [*membership.group.members, *arriving, *unlinked]
-    yield from choose_transport(run, candidates)
-    if not membership.is_aborted:
-        only_probes = has_large_state(run) and not run.planning.is_asynchronous
-        yield from form_group(run, candidates, at_once=False, only_probes=only_probes)
-    yield from probe_unknown_links(run)
+    run.planning.left_out.update(arriving)
     yield from _replan_with(run, arriving)
-    if membership.group.only_probes and not membership.is_aborted:  # no new plan was made
-        members = _holders(membership) if run.stop_reason else membership.group.members
-        yield from form_group(run, members, at_once=False)
+    for name in sorted(membership.missing & run.planning.left_out):
+        membership.missing.discard(name)
+        membership.num_rejoined += 1
+        run.outbox.log(events.Agent(member=name, state="rejoined", reason="it stands by"))
 
 
 def _replan_with(run: Run, arriving: list[str]) -> Steps:
@@ -343,9 +285,6 @@ def replan(run: Run, cause: str) -> Steps:
                 readmit_on_probation(run, name)
             yield from replan(run, cause)
             return
-        strategy = planning.strategy
-        if strategy and strategy.exchange.required_members() > len(membership.group.members):
-            raise  # too few agents are left to agree on the aborted round
         planning.waiting_reason = str(error)
         return
     yield from match_group_to_plan(run)
@@ -363,7 +302,7 @@ def match_group_to_plan(run: Run) -> Steps:
         if not is_idle and (membership.server.is_used or not keeps_transport):
             yield from drain_rounds(run)  # a server knows one group and one strategy at a time
             continue
-        holders = _holders(membership)
+        holders = membership.group.members
         wanted = sorted(shares, key=lambda m: (m not in holders, m))
         if run.job.script is not None:  # the first script saves, so it must have missed the least
             wanted.sort(key=[*holders, *wanted].index)
@@ -383,7 +322,7 @@ def _fits_plan(run: Run, is_idle: bool) -> bool:
     return (
         set(membership.group.members) == planning.plan.shares.keys()
         and membership.group.is_asynchronous == planning.is_asynchronous
-        and not (must_sync or membership.group.only_probes)
+        and not must_sync
         and (is_idle or has_same_strategy or not membership.server.is_used)
     )
 
@@ -403,82 +342,6 @@ def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
     return SERVER in membership.group_acks and all(map(run.progress.ledger.has_leases, others))
 
 
-# -- reachability ---------------------------------------------------------------------------------
-
-
-def probe_hosts(run: Run, names: Iterable[str]) -> Steps:
-    """Ask agents to test the connections between their machines that are still untested."""
-    membership, requested = run.membership, run.planning.requested_strategy
-    if requested is not None and uses_server(requested):
-        return
-    present = (name for name in sorted(names, reverse=True) if name in membership.members)
-    dialer_of = {membership.host_of(name): name for name in present}
-    untried = set(pairs_to_dial(sorted(dialer_of))) - membership.dial_results.keys()
-    for host in sorted({origin for origin, _ in untried}):
-        others = sorted(to for origin, to in untried if origin == host)
-        endpoints = {o: membership.members[dialer_of[o]].hello.endpoint for o in others}
-        run.outbox.send(dialer_of[host], messages.ProbeHosts(endpoints=endpoints))
-
-    asked = {name: membership.members[name] for name in dialer_of.values()}
-
-    def is_present(name: str) -> bool:  # a restarted agent never got the request
-        return membership.members.get(name) is asked[name]
-
-    def missing() -> Iterator[str]:
-        """Yield the agents that still owe a result, unless either end was lost."""
-        open_pairs = (pair for pair in untried if pair not in membership.dial_results)
-        dialers = ((dialer_of[a], dialer_of[b]) for a, b in open_pairs)
-        return (a for a, b in dialers if is_present(a) and is_present(b))
-
-    yield Wait(
-        lambda: run.is_interrupted or not any(missing()),
-        "agents to connect to each other",
-        lambda: set(missing()),
-    )
-
-
-def handle_reachability(
-    membership: GroupMembership, outbox: Outbox, name: str, message: messages.HostReachability
-) -> None:
-    """Record which other machines an agent could connect to."""
-    present = set(map(membership.host_of, membership.members))
-    hosts = {host: answered for host, answered in message.hosts.items() if host in present}
-    if name not in membership.members or not hosts:
-        return
-    origin = membership.host_of(name)
-    membership.dial_results |= {(origin, host): answered for host, answered in hosts.items()}
-    silent = sorted(host for host, answered in hosts.items() if not answered)
-    if silent:
-        listed = ", ".join(host.partition("/")[0] for host in silent)
-        text = f"{name} cannot connect to the agents on {listed}"
-        outbox.log(events.Unreachable(member=name, origin=origin, silent=silent, text=text))
-
-
 def needs_server(run: Run, names: Collection[str]) -> bool:
     """Return whether the strategy needs a server, or some agents cannot reach each other."""
     return run.planning.requests_server or bool(run.membership.unreachable_pairs(names))
-
-
-def reject_unreachable(run: Run) -> None:
-    """Reject agents that cannot take part in the requested peer-to-peer strategy.
-
-    Before training has begun, this raises StrategyError instead, unless a remote agent can be
-    rejected.
-    """
-    requested, membership = run.planning.requested_strategy, run.membership
-    if requested is None or uses_server(requested):
-        return
-    for a, b in membership.unreachable_pairs(membership.members.keys()):
-        reason = (
-            f"{a} and {b} cannot connect to each other, which {requested} needs. Use `strategy: "
-            "auto`, or a strategy with a parameter server."
-        )
-        remote = [name for name in sorted((a, b)) if run.is_remote(name)]
-        if not (run.has_begun or remote):
-            raise StrategyError(reason)
-        if not {a, b} <= membership.members.keys():
-            continue  # one of them was rejected already
-        outsiders = sorted({a, b} - set(membership.group.members))
-        for name in outsiders if run.has_begun else remote[-1:]:
-            if name in membership.members:
-                run.reject_agent(name, reason)

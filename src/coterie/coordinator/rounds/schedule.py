@@ -261,6 +261,7 @@ def _wait_for_rounds(run: Run, condition: Callable[[], bool], last_round: int) -
         "agents to finish their rounds",
         lambda: [n for n in run.membership.group.members if reported.get(n, 0) < last_round],
         expected_s=STUCK_ROUNDS * plan.round_s if plan else 0.0,
+        is_group_work=True,
     )
 
 
@@ -332,6 +333,7 @@ def keep_members_busy(run: Run, is_done: Callable[[], bool] = lambda: False) -> 
         "an agent to finish a round",
         lambda: {name for issued in ledger.issued.values() for name in issued.leases},
         expected_s=STUCK_ROUNDS * run.planning.plan.round_s if run.planning.plan else 0.0,
+        is_group_work=True,
     )
 
 

@@ -17,7 +17,7 @@ from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.plaintext import warn_of_kafka
 from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
-from coterie.coordinator.state.agents import AgentRecord, Liveness
+from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, AgentRecord, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.waits import Wait, WaitMonitor
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
@@ -67,7 +67,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         self._is_restarted = bool(past_events)
         self._placement = LearnerPlacement(self.run, self._is_restarted)
         self._last_progress_s = self._ending_since_s = self._last_saved_s = 0.0
-        self._has_unsaved_state = False
+        self._has_unsaved_state = self._is_deserted = False
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
         self._identity_queries = IdentityQueries()
         if resume is not None:
@@ -121,6 +121,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         match message:
             case messages.Hello():
                 self._handle_hello(message)
+            case messages.Heartbeat() if name in run.membership.members:
+                self._handle_heartbeat(name, message)
             case TaskCapabilities():
                 self._handle_capabilities(name, message)
             case (
@@ -180,10 +182,25 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._update_groups()
         self._placement.check()
         self._advance()
-        if run.is_done or (run.has_begun and not run.is_ending):
+        is_training = run.has_begun and not run.is_ending
+        if run.is_done or (is_training and run.capabilities):
             self._waits.end(now_s)
+            self._is_deserted = False
         else:
+            if is_training:
+                self._await_any_agent()
             self._waits.report(now_s)
+
+    def _await_any_agent(self) -> None:
+        run = self.run
+        if not self._is_deserted:
+            self._is_deserted = True
+            reason, silent = "an agent to train the tasks", [*run.membership.suspects]
+            wait = Wait(lambda: False, reason, lambda: silent, timeout_s=ABSENCE_LIMIT_S)
+            self._waits.begin(wait, run.now_s)
+        elif self._waits.is_over(run.now_s):
+            run.add_checkpoint()
+            run.fail("No agent has been connected for an hour. Resume the run when one is back.")
 
     # -- agents -----------------------------------------------------------------------------------
 
@@ -202,6 +219,17 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         if name in membership.suspects and liveness is Liveness.FAILED:
             del membership.suspects[name]
             run.outbox.evicted.append(name)
+
+    def _handle_heartbeat(self, name: str, heartbeat: messages.Heartbeat) -> None:
+        """Repeat what a broken connection may have lost."""
+        run = self.run
+        if not run.membership.members[name].follow(heartbeat):
+            return
+        if run.is_ending:
+            run.outbox.send(name, messages.Stop(reason=run.end_reason))
+        else:
+            self._remove_agent(name, "its connection broke")
+            run.outbox.send(name, messages.WhoAreYou())
 
     def _handle_leave_request(self, name: str) -> None:
         """Have an agent send its last states and leave, or dismiss it if it has none."""

@@ -226,7 +226,11 @@ class SeparateRun(BaseRun):
 
     def add_agent(self, hello: Hello) -> None:
         """Register an agent that has connected."""
-        self.membership.members[hello.name] = AgentRecord(hello, FailureDetector(self.now_s))
+        agent = self.membership.members[hello.name] = AgentRecord(
+            hello, FailureDetector(self.now_s)
+        )
+        if hello.name in self.joined_at_s:  # It may have reconnected any number of times.
+            agent.num_connections = 0
         self.joined_at_s[hello.name] = self.now_s
 
     def available_agents(self) -> list[AgentProfile]:

@@ -9,7 +9,7 @@ from enum import Enum, auto
 
 from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.transport.control.encoding import release_series
-from coterie.transport.control.messages import HEARTBEAT_S, Hello, TaskReady
+from coterie.transport.control.messages import HEARTBEAT_S, Heartbeat, Hello, TaskReady
 from coterie.world import Device
 
 # Fields of a device that its agent measures.
@@ -57,6 +57,19 @@ class AgentRecord:
     last_round: int = 0  # the last round that it committed
     has_state: bool = False  # whether it holds the parameters of that round
     is_outdated: bool = False  # its reports are ignored until it has joined the group again
+    num_connections: int = 1  # from its last heartbeat; 0 if that is not known yet
+    waiting_s: float = 0.0  # see Heartbeat
+
+    def follow(self, heartbeat: Heartbeat) -> bool:
+        """Adopt a heartbeat's facts, and return whether the agent has reconnected or moved."""
+        self.detector.round_trip_s, self.waiting_s = heartbeat.round_trip_s, heartbeat.waiting_s
+        has_reconnected = heartbeat.num_connections > self.num_connections > 0
+        self.num_connections = heartbeat.num_connections or self.num_connections
+        if heartbeat.endpoint in ("", self.hello.endpoint):
+            return has_reconnected
+        was_listening = not self.hello.endpoint.endswith(":0")
+        self.hello = self.hello.model_copy(update={"endpoint": heartbeat.endpoint})
+        return has_reconnected or was_listening
 
 
 def torch_mismatch(hello: Hello, others: Iterable[Hello]) -> str:
@@ -114,7 +127,9 @@ class RaisedErrors:
 
 MIN_MISSED_HEARTBEATS = 3  # before an agent is suspected
 NUM_DEVIATIONS = 8.0
+NUM_ROUND_TRIPS = 4  # in which TCP repeats a lost heartbeat twice
 EVICT_AFTER_S = 60.0
+ABSENCE_LIMIT_S = 3600.0  # for silent machines without which a run cannot continue
 STUCK_ROUNDS = 10  # an operation is stuck if it takes as long as this many rounds
 STUCK_S = 10.0  # and at least this long
 
@@ -131,8 +146,9 @@ class Liveness(Enum):
 class FailureDetector:
     """Tracks one agent's heartbeats. Time is an argument, so it also works in simulations.
 
-    An agent is suspected after a silence of 3 heartbeats, or of the mean interval plus 8 standard
-    deviations if that is longer (Chen, Toueg and Aguilera 2002). After 60 s, it has failed.
+    An agent is suspected after a silence of 3 heartbeats and 4 round trips, or of the mean interval
+    plus 8 standard deviations if that is longer (Chen, Toueg and Aguilera 2002). After 60 s, it has
+    failed.
 
     >>> detector = FailureDetector(last_heard_s=100.0)
     >>> [detector.liveness(now_s).name for now_s in (101.5, 101.6, 160.1)]
@@ -144,14 +160,16 @@ class FailureDetector:
     gap_variance_s2: float = 0.0
     computing_s: float = 0.0  # the time spent on one operation, from the last heartbeat
     last_busy_s: float = 0.0
+    round_trip_s: float = 0.0
 
     def record(self, now_s: float) -> None:
         """Record the arrival of a message.
 
         Gaps shorter than a heartbeat count as a full interval, because the agent may send only
-        heartbeats after a burst of messages.
+        heartbeats after a burst of messages. An outage counts only up to the patience, or it would
+        delay the detection of the next one.
         """
-        gap_s = max(HEARTBEAT_S, now_s - self.last_heard_s)
+        gap_s = min(max(HEARTBEAT_S, now_s - self.last_heard_s), self.patience_s)
         self.last_heard_s = now_s
         self.gap_variance_s2 += 0.1 * ((gap_s - self.mean_gap_s) ** 2 - self.gap_variance_s2)
         self.mean_gap_s += 0.1 * (gap_s - self.mean_gap_s)
@@ -169,7 +187,8 @@ class FailureDetector:
     def patience_s(self) -> float:
         """The silence after which the agent is suspected."""
         usual_s = self.mean_gap_s + NUM_DEVIATIONS * math.sqrt(self.gap_variance_s2)
-        return min(EVICT_AFTER_S, max(MIN_MISSED_HEARTBEATS * HEARTBEAT_S, usual_s))
+        least_s = MIN_MISSED_HEARTBEATS * HEARTBEAT_S + NUM_ROUND_TRIPS * self.round_trip_s
+        return min(EVICT_AFTER_S, max(least_s, usual_s))
 
     def liveness(self, now_s: float) -> Liveness:
         """Return the agent's state, judged by its current silence."""

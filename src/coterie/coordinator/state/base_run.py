@@ -78,6 +78,15 @@ class BaseRun:
         self.outbox.send(name, Stop(reason=reason, at_once=True))
         self.outbox.evicted.append(name)
 
+    def announce_back_off(self, name: str) -> None:
+        """If an agent is set aside, tell it and the user why, and when it is tried again."""
+        if self.membership.is_set_aside(name, self.now_s):
+            back_off = self.membership.back_offs[name]
+            retry_s = back_off.until_s - self.now_s
+            self.outbox.send(name, messages.SetAside(reason=back_off.reason, retry_s=retry_s))
+            reason = f"{back_off.reason} It is tried again in {retry_s:.0f} s."
+            self.outbox.log(events.Agent(member=name, state="set aside", reason=reason))
+
     def send_to_all(self, message: WireMessage) -> None:
         """Send a message to every connected agent, and to the server."""
         for name in self.membership.connected_names:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise, permutations
 
 from coterie.coordinator.state.agents import EVICT_AFTER_S, AgentRecord, FailureDetector, Liveness
+from coterie.coordinator.state.back_off import BackOff
+from coterie.coordinator.state.link_survey import LinkSurvey
 from coterie.runs.checkpoints.failure_rate import failures_per_s
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
+
+LONG_PAUSE_S = 5.0  # of the coordinator, after which all time-outs start again
 
 
 @dataclass
@@ -45,6 +49,8 @@ class AgentRegistry:
         self.missing: set[str] = set()  # lost, and not yet working again
         self.awaiting_reconnect: set[str] = set()  # asked what they did during a long silence
         self.failure_counts: Counter[str] = Counter()  # by agent
+        self.back_offs = defaultdict[str, BackOff](BackOff)  # by agent
+        self.resumed_s = 0.0  # when the coordinator's last long pause ended
         self.server = ServerState()
         # When each process last used CPU time, including agents that have not connected yet.
         self.signs_of_life_s: dict[str, float] = {}
@@ -73,13 +79,30 @@ class AgentRegistry:
         """Record agents that are alive, even if a long call keeps them silent."""
         self.signs_of_life_s |= dict.fromkeys(names, now_s)
 
+    def excuse_pause(self, pause_s: float, now_s: float) -> None:
+        """Do not count the time in which the coordinator was not running as anyone's silence."""
+        agents = (*self.members.values(), *self.suspects.values())
+        for detector in (self.server.detector, *(agent.detector for agent in agents)):
+            detector.last_heard_s = min(now_s, detector.last_heard_s + pause_s)
+        self.resumed_s = now_s if pause_s > LONG_PAUSE_S else self.resumed_s
+
+    def count_failure(self, name: str, now_s: float, reason: str) -> None:
+        """Record that an agent has failed while it had work."""
+        self.failure_counts[name] += 1
+        text = f"It has failed several times in a row ({reason.rstrip('.')})."
+        self.back_offs[name].add_failure(now_s, text)
+
+    def is_set_aside(self, name: str, now_s: float) -> bool:
+        """Return whether an agent has to wait before it is tried again."""
+        return name in self.back_offs and now_s < self.back_offs[name].until_s
+
     def last_sign_s(self, *names: str) -> float:
         """Return when any of the named processes last showed life, or 0 if none did."""
         agents = [agent for name in names if (agent := self.find(name)) is not None]
         detectors = [agent.detector for agent in agents]
         detectors += [self.server.detector] if SERVER in names else []
         signs_s = [self.signs_of_life_s.get(name, 0.0) for name in names]
-        return max([0.0, *signs_s, *(detector.last_heard_s for detector in detectors)])
+        return max([self.resumed_s, *signs_s, *(detector.last_heard_s for detector in detectors)])
 
     def liveness(self, name: str, now_s: float) -> Liveness:
         """Return a connected agent's state. One that uses CPU time has not failed."""
@@ -110,6 +133,9 @@ class GroupMembership(AgentRegistry):
         self.is_aborted = False  # a member was lost, or a synchronisation was aborted
         self.abort_reason = ""  # set if the abort was not caused by a lost agent
         self.abort_reported_at_s: float | None = None
+        self.first_to_abort = ""
+        self.broken_pairs: list[tuple[str, str]] = []  # that members of the group have reported
+        self.fruitless_aborts = (0, 0)  # the samples trained so far, and the aborts since then
         self.recovered_version = 0  # the group of the last recovery, which resolved earlier aborts
         self.digests: dict[int, dict[str, int]] = {}  # the agents' parameter digests by round
         self.last_digest_s = 0.0  # when they were requested
@@ -118,8 +144,10 @@ class GroupMembership(AgentRegistry):
         self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()
         self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return
-        self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: host and cores
+        self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: machine and cores
         self.dial_results: dict[tuple[str, str], bool] = {}  # whether one host reaches another
+        self.survey = LinkSurvey()
+        self.absent: set[str] = set()  # remote agents that were evicted for their silence
         self.at_work_s: dict[str, float] = {}  # by agent
         self.last_tick_s = 0.0
         self.num_lost = self.num_suspected = self.num_rejoined = 0
@@ -142,6 +170,23 @@ class GroupMembership(AgentRegistry):
         """Return an agent's address, with a machine ID in case machines share it."""
         hello = self.members[name].hello
         return "/".join(filter(None, (hello.endpoint.rpartition(":")[0], hello.machine_id)))
+
+    def machine_of(self, name: str) -> str:
+        """Return the key of an agent's machine, which stays the same when its address changes."""
+        return self.members[name].hello.machine_id or self.host_of(name)
+
+    def is_cut_off(self, a: str, b: str) -> bool:
+        """Return whether two agents are known to be unable to connect."""
+        hosts = self.host_of(a), self.host_of(b)
+        return not any(self.dial_results.get(pair, True) for pair in (hosts, hosts[::-1]))
+
+    def forget_links(self, name: str) -> None:
+        """Start an agent's survey again, and doubt the failed connections of its machine."""
+        self.survey.forget(name)
+        host = self.host_of(name)
+        self.dial_results.pop((host, host), None)  # No dial would correct it.
+        failed = (pair for pair, is_open in self.dial_results.items() if not is_open)
+        self.survey.doubted_dials |= {pair for pair in failed if host in pair}
 
     def unreachable_pairs(self, names: Collection[str]) -> tuple[tuple[str, str], ...]:
         """Return the pairs of agents that are known to be unable to connect."""
@@ -191,14 +236,17 @@ def pairs_to_dial(hosts: Sequence[str]) -> Iterable[tuple[str, str]]:
 def unreachable_pairs(
     dial_results: Mapping[tuple[str, str], bool], hosts: Mapping[str, str]
 ) -> tuple[tuple[str, str], ...]:
-    """Return the pairs of agents that failed to connect in at least one direction.
+    """Return the pairs of agents that failed to connect in both directions.
 
     `hosts` maps each agent to its machine.
 
-    >>> dial_results = {("pc", "pi"): True, ("pi", "pc"): False}
-    >>> unreachable_pairs(dial_results, {"a": "pc", "b": "pi", "c": "pc"})
+    >>> dial_results = {("pc", "pi"): False, ("pi", "pc"): False, ("pc", "mac"): False}
+    >>> unreachable_pairs(dial_results, {"a": "pc", "b": "pi", "c": "pc", "d": "mac"})
     (('a', 'b'), ('b', 'c'))
     """
-    unreachable = {frozenset(pair) for pair, answered in dial_results.items() if not answered}
+    failed = {pair for pair, answered in dial_results.items() if not answered}
+    unreachable = {frozenset(pair) for pair in failed if pair[::-1] in failed}
+    if not unreachable:
+        return ()
     pairs = combinations(sorted(hosts), 2)
     return tuple((a, b) for a, b in pairs if {hosts[a], hosts[b]} in unreachable)

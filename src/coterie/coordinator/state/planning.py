@@ -101,7 +101,6 @@ class Measurements:
         self.member_timings: dict[str, MemberTimings] = {}  # since the last update of estimates
         self.has_new_core_grant = False
         self.links: dict[frozenset[str], Link] = {}
-        self.links_probed_by: set[str] = set()
         self.has_doubtful_links = False  # synchronisation times contradict them
         self.next_link_probe_s = 0.0
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S

@@ -231,6 +231,8 @@ class Run(BaseRun):
         """Refuse an agent that cannot take part."""
         self.outbox.send(name, messages.Stop(reason=reason, at_once=True))
         self.outbox.log(events.Agent(member=name, state="refused", reason=reason))
+        self.membership.survey.forget(name)
+        self.planning.left_out.discard(name)
         del self.membership.members[name]
 
     def dismiss(self, name: str) -> None:
@@ -255,13 +257,17 @@ class Run(BaseRun):
             return
         self.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         membership.num_lost += was_needed
-        membership.failure_counts[name] += was_needed
+        if was_needed:
+            membership.count_failure(name, self.now_s, reason)
 
     def remove_member(self, name: str) -> bool:
         """Remove an agent, and return whether it had work."""
         membership = self.membership
-        if membership.members.pop(name, None) is None:
+        if name not in membership.members:
             return False
+        membership.forget_links(name)
+        del membership.members[name]
+        membership.awaiting_reconnect.discard(name)
         membership.missing.add(name)
         membership.up_to_date.discard(name)
         self.planning.left_out.discard(name)

@@ -20,6 +20,8 @@ from coterie.transport.data.in_memory import PendingCollective
 from coterie.world import Device, Link, World
 
 GROUP_SETUP_S = 0.005  # to connect the members of a group
+LINK_LIMIT_S = 3.0  # until an agent gives up on a silent link
+PROBE_ROUND_TRIPS = 17  # to measure a link
 
 
 @dataclass
@@ -52,6 +54,16 @@ class SimulatedAgent:
     is_stopped: bool = False
     stuck_actions: list[Callable[[], None]] | None = None  # delayed while it is stuck
     stuck_since_s: float | None = None
+    num_outages: int = 0  # that currently lose its messages to and from the first machine
+    num_connections: int = 1
+    endpoint: str = ""  # once it has moved
+    resumed_s: float = 0.0  # when one of its coroutines last continued
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it only waits for other machines."""
+        waits = ("message", "data", "collective", "background sync")
+        return all(each.waits_for in waits or each.is_done for each in self.coroutines)
 
     @property
     def coroutines(self) -> list[AgentCoroutine]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import permutations
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from coterie.agents.runtime import effects
 from coterie.coordinator.coordinator import Coordinator
 from coterie.engines.simulation.agent import (
     GROUP_SETUP_S,
+    LINK_LIMIT_S,
     AgentCoroutine,
     SimulatedAgent,
     collective_call,
@@ -22,13 +24,14 @@ from coterie.engines.simulation.agent import (
     value_or_error,
 )
 from coterie.engines.simulation.virtual_time import VirtualTimeEngine
-from coterie.errors import Aborted, CoterieError
+from coterie.errors import Aborted, CoterieError, PeerUnreachable
 from coterie.planner.cost.communication import overlapped_reduce_s
 from coterie.transport.control import messages
 from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Link, World
 
 PENDING = object()  # stands for a result that takes time or needs other agents
+REJOIN_S = 1.0  # until an agent that was told to join again does so
 RESULT_SPREAD = 0.02  # the last agent gets a collective's result this much later than the first
 
 
@@ -42,6 +45,7 @@ class EffectEngine(VirtualTimeEngine):
         self._world = world
         self._transport = MemoryTransport()
         self._memberships: dict[str, messages.Membership] = {}
+        self._lost_peers: dict[tuple[str, int], str] = {}  # by agent and group version
         self._finished_workers: dict[str, Worker] = {}
         self._last_sum: tuple[World, tuple[tuple[str, ...], int], float] | None = None
 
@@ -51,13 +55,16 @@ class EffectEngine(VirtualTimeEngine):
 
         def arrive() -> None:
             # Otherwise the server has died in the meantime.
-            if server is self._agents.get(messages.SERVER):
+            is_lost = self._is_offline(sender) or self._is_offline(receiver)
+            if server is self._agents.get(messages.SERVER) and not is_lost:
                 self._run_in_agent(
                     receiver, lambda: self._deliver_data(receiver, sender, channel, data)
                 )
 
         def send() -> None:
-            self._schedule(self._server_transfer_s(sender, receiver, len(data)), arrive)
+            seconds = self._server_transfer_s(sender, receiver, len(data))
+            self._transferring_until_s = max(self._transferring_until_s, self._now_s + seconds)
+            self._schedule(seconds, arrive)
 
         self._run_in_agent(sender, send)
 
@@ -80,6 +87,7 @@ class EffectEngine(VirtualTimeEngine):
     def _resume(self, name: str, coroutine: AgentCoroutine, answer: Any) -> None:
         """Run a coroutine until it waits for time or for other agents."""
         agent = self._agents[name]
+        agent.resumed_s = self._now_s
         coroutine.waits_for, coroutine.channel = "", ""
         coroutine.schedule_version += 1
         if coroutine.convert_answer is not None:
@@ -109,6 +117,8 @@ class EffectEngine(VirtualTimeEngine):
             if agent.worker is not None:
                 self._finished_workers[name] = agent.worker
             del self._agents[name]
+            if agent.worker is not None and agent.worker.should_rejoin:
+                self._schedule(REJOIN_S, lambda: self._start_agent(name))
             return
         agent.background_ended_s = self._now_s
         if agent.main_coroutine is not None and agent.main_coroutine.waits_for == "background sync":
@@ -130,8 +140,6 @@ class EffectEngine(VirtualTimeEngine):
                 for message in make():
                     self._send_to_coordinator(name, message)
                 return None
-            case effects.CheckReachable(stores):
-                return {host: not self._world.is_cut_off(name, host) for host in stores}
             case effects.AbandonCollective(handle):
                 agent.background_sync = None
                 handle.schedule_version += 1
@@ -277,6 +285,9 @@ class EffectEngine(VirtualTimeEngine):
             if effect.membership.is_asynchronous:
                 self._resume_later(name, coroutine, GROUP_SETUP_S, None)
                 return
+        if peer := self._lost_peers.get((name, self._memberships[name].version)):
+            self._resume_later(name, coroutine, 0.0, PeerUnreachable(peer))
+            return
         version = coroutine.schedule_version
 
         def submit() -> None:
@@ -294,6 +305,8 @@ class EffectEngine(VirtualTimeEngine):
         results = self._transport.submit(name, call)
         if results is None:
             return
+        if self._broken_pairs and self._abort_if_broken(name, tuple(results)):
+            return
         seconds = collective_cost_s(call, tuple(results), self._links_among(tuple(results)))
         for rank, (member, result) in enumerate(results.items()):
             delay_s = seconds * (1 + RESULT_SPREAD * rank / len(results))
@@ -301,3 +314,15 @@ class EffectEngine(VirtualTimeEngine):
                 if coroutine.waits_for == "collective":
                     coroutine.waits_for = "result"
                     self._resume_later(member, coroutine, delay_s, result, is_internal=False)
+
+    def _abort_if_broken(self, name: str, members: tuple[str, ...]) -> bool:
+        """Fail a collective on both ends of each broken link that it needs. The others wait."""
+        if self._memberships[name].server_address:
+            return False
+        ends = {a: b for a, b in permutations(members, 2) if not self._can_reach(a, b)}
+        for member, peer in ends.items():
+            self._lost_peers[member, self._memberships[member].version] = peer
+            for coroutine in self._agents[member].coroutines:
+                if coroutine.waits_for == "collective":
+                    self._resume_later(member, coroutine, LINK_LIMIT_S, PeerUnreachable(peer))
+        return bool(ends)

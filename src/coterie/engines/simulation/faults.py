@@ -7,6 +7,11 @@ from typing import Literal
 
 from coterie.world import Device, World
 
+FaultKind = Literal[
+    "kill", "stop", "cut", "outage", "sleep", "move", "pair", "offline", "asleep",
+    "stuck", "slow", "quota", "narrow", "coordinator", "store",
+]  # fmt: skip
+
 
 @dataclass(frozen=True)
 class Fault:
@@ -17,6 +22,12 @@ class Fault:
     - kill: The agent exits, and is restarted when it recovers.
     - stop: The agent neither computes nor communicates.
     - cut: The agent computes, but its messages and collective operations are held back.
+    - outage: The agent computes, but its messages are lost. It then reconnects.
+    - sleep: The agent is stopped during an outage.
+    - move: The agent has a new address after an outage.
+    - pair: The agent and `peer` cannot reach each other.
+    - offline: The first machine has an outage, which cuts it off from all remote agents.
+    - asleep: The first machine sleeps, with the coordinator and the agents that it has started.
     - stuck: The agent sends heartbeats, but no computation finishes.
     - slow: The agent's computations take `factor` times as long.
     - quota: The agent is slowed in the same way by a CPU quota, which its machine reports.
@@ -25,12 +36,10 @@ class Fault:
     - store: The store of knowledge updates is unreachable.
     """
 
-    member: str  # ignored for the coordinator and the store
+    member: str  # ignored for the first machine, the coordinator and the store
     at_s: float
     recover_after_s: float | None = None
-    kind: Literal[
-        "kill", "stop", "cut", "stuck", "slow", "quota", "narrow", "coordinator", "store"
-    ] = "kill"
+    kind: FaultKind = "kill"
     factor: float = 1.0
     peer: str = ""
 

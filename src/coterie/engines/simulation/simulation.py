@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass
 from functools import lru_cache, partial
 from typing import Any
@@ -19,7 +19,13 @@ from coterie.config.cluster import Cluster
 from coterie.config.job import Job
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.state.run_report import summary
-from coterie.engines.simulation.agent import AgentCoroutine, SimulatedAgent, free_memory_bytes
+from coterie.engines.simulation.agent import (
+    LINK_LIMIT_S,
+    PROBE_ROUND_TRIPS,
+    AgentCoroutine,
+    SimulatedAgent,
+    free_memory_bytes,
+)
 from coterie.engines.simulation.effect_engine import EffectEngine
 from coterie.engines.simulation.faults import Fault, degraded
 from coterie.engines.simulation.first_machine import FirstMachine
@@ -32,6 +38,12 @@ from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
 from coterie.transport.control.file_offers import OfferClosed, PieceRequest
 from coterie.world import Link, World
+
+BACKGROUND_ORDERS = (
+    messages.ProbeHosts | messages.ProbeLink | messages.Introduction | messages.SetAside
+)
+UNDESCRIBED_BYTES_PER_S = 1e12
+MeasuredLinks = tuple[tuple[str, float, float], ...]  # see `LinkMeasurements`
 
 
 @dataclass(frozen=True)
@@ -55,9 +67,14 @@ class Simulation(EffectEngine):
         world: World,
         faults: Sequence[Fault] = (),
         resume: ResumeState | None = None,
+        own_agents: Collection[str] | None = None,  # The others are remote. None means all.
     ) -> None:
-        num_agents = len(world.devices)
-        super().__init__(lambda past: Coordinator(job, num_agents, resume, past), world)
+        def make_coordinator(past_events: Sequence[dict[str, Any]]) -> Coordinator:
+            coordinator = Coordinator(job, len(world.devices), resume, past_events)
+            coordinator.run.own_agents = own_agents
+            return coordinator
+
+        super().__init__(make_coordinator, world)
         self._setup = setup
         self._hellos: dict[str, messages.Hello] = {}
         self._granted_cores = {device.name: 1.0 for device in world.devices}
@@ -125,6 +142,9 @@ class Simulation(EffectEngine):
         agent = self._agents.get(name)
         if agent is None:
             return
+        if isinstance(message, BACKGROUND_ORDERS):
+            self._respond_in_background(name, agent, message)
+            return
         if agent.main_coroutine is None:
             self._handle_startup_message(name, agent, message)
             return
@@ -140,6 +160,38 @@ class Simulation(EffectEngine):
             for coroutine in agent.coroutines:
                 if coroutine.waits_for in ("collective", "data"):
                     self._resume(name, coroutine, Aborted("the group has a new version"))
+
+    def _respond_in_background(self, name: str, agent: SimulatedAgent, order: Any) -> None:
+        response: messages.WireMessage
+        if isinstance(order, messages.ProbeHosts):
+            hosts = {host: self._can_dial(name, host.partition("@")[0]) for host in order.endpoints}
+            response = messages.HostReachability(hosts=hosts)
+            seconds = 0.0 if all(hosts.values()) or not self._broken_pairs else LINK_LIMIT_S
+        elif isinstance(order, messages.ProbeLink):
+            is_open = order.peer == messages.SERVER or self._can_dial(name, order.peer)
+            links = self._measure(name, order.peer) if is_open else ()
+            response = messages.LinkMeasurements(peer=order.peer, links=links)
+            seconds = 2 * PROBE_ROUND_TRIPS * links[0][1] if links else LINK_LIMIT_S
+        else:
+            return
+
+        def respond() -> None:
+            if self._agents.get(name) is agent:
+                self._send_to_coordinator(name, response)
+
+        self._schedule(seconds, respond)
+
+    def _can_dial(self, name: str, peer: str) -> bool:
+        return self._can_reach(name, peer) and not self._world.is_cut_off(name, peer)
+
+    def _measure(self, name: str, peer: str) -> MeasuredLinks:
+        """Return the link to a peer. The server is halfway along the agent's best link."""
+        links = [k for k in self._world.links if name in (k.a, k.b)]
+        if is_direct := peer != messages.SERVER:
+            links = [link for link in links if peer in (link.a, link.b)]
+        latency_s = min((link.latency_s for link in links), default=0.0) / (1 if is_direct else 2)
+        bytes_per_s = max((link.bytes_per_s for link in links), default=UNDESCRIBED_BYTES_PER_S)
+        return ((peer, latency_s, bytes_per_s),)
 
     def _handle_startup_message(self, name: str, agent: SimulatedAgent, message: Any) -> None:
         """Start a worker or server once its welcome and the files of its state have arrived."""
@@ -195,7 +247,10 @@ class ClusterSimulation(Simulation):
         self._restart_s, self._show, self._num_shown = cluster.restart_s, show, 0
         self._cached_links = lru_cache(maxsize=8)(cluster.links_among)
         self._first_machine = FirstMachine(world.links)
-        self._links_by_reporter = lru_cache(maxsize=2)(self._group_by_reporter)
+        self._links_by_agent = defaultdict[str, list[Link]](list)
+        for link in self._cached_links(tuple(device.name for device in world.devices)):
+            self._links_by_agent[link.a].append(link)
+            self._links_by_agent[link.b].append(link)
 
     def enable_failures(self, rate_factor: float) -> None:
         """Make machines fail `rate_factor` times as often as described, and restart them."""
@@ -241,10 +296,14 @@ class ClusterSimulation(Simulation):
                 super()._deliver(name, message)
             case messages.ProbeSteps(batch_sizes=sizes):
                 self._send_to_coordinator(name, self._probe_result(name, sizes))
-            case messages.ProbeLinks(group_version=version):
+            case messages.ProbeLink(peer=peer):
                 links = self._unreported_links(name)
-                measured = messages.LinkMeasurements(group_version=version, links=links)
-                self._send_to_coordinator(name, measured)
+                if peer == messages.SERVER:
+                    links += self._measure(name, peer)
+                elif all(each[0] != peer for each in links):
+                    (link,) = self._cached_links((name, peer))
+                    links += ((peer, link.latency_s, link.bytes_per_s),)
+                self._send_to_coordinator(name, messages.LinkMeasurements(peer=peer, links=links))
             case _:
                 super()._deliver(name, message)
 
@@ -260,25 +319,14 @@ class ClusterSimulation(Simulation):
             chain=tuple(map(astuple, self._world.chain)),
         )
 
-    def _unreported_links(self, name: str) -> tuple[tuple[str, float, float], ...]:
-        """Return an agent's links that the coordinator has no measurements of."""
-        run = self.coordinator.run
+    def _unreported_links(self, name: str) -> MeasuredLinks:
+        """Return all links of an agent that are unknown, which saves a request for each."""
+        known = self.coordinator.run.measurements.links
         return tuple(
             (link.b if name == link.a else link.a, link.latency_s, link.bytes_per_s)
-            for link in self._links_by_reporter(run.membership.group.version).get(name, ())
-            if frozenset((link.a, link.b)) not in run.measurements.links
+            for link in self._links_by_agent[name]
+            if frozenset((link.a, link.b)) not in known
         )
-
-    def _group_by_reporter(self, version: int) -> Mapping[str, Sequence[Link]]:
-        """Assign each link to one agent of the group, which reports it."""
-        members = self.coordinator.run.membership.group.members
-        member_set = frozenset(members)
-        everyone = (device.name for device in self._world.devices)
-        other_machines = tuple(name for name in everyone if name not in member_set)
-        links_by_reporter = defaultdict(list)
-        for link in self._cached_links(members + other_machines):
-            links_by_reporter[link.a if link.a in member_set else link.b].append(link)
-        return links_by_reporter
 
     def _links_among(self, members: tuple[str, ...]) -> tuple[Link, ...]:
         return self._cached_links(members)

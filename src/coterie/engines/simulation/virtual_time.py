@@ -34,7 +34,7 @@ class CoordinatorDriver:
         self._make_coordinator = make_coordinator
         self._send_to_agent, self._end_agent = send_to_agent, end_agent
         self.coordinator = make_coordinator(())
-        self.is_running = True
+        self.is_running, self.is_asleep = True, False
         self.incarnation = 1  # counts coordinators: the messages of a dead one are lost
         self._pids: dict[str, int] = {}
         self._identity_queries = IdentityQueries()
@@ -48,7 +48,8 @@ class CoordinatorDriver:
         hello = message.hello if isinstance(message, messages.Reconnected) else message
         if isinstance(hello, messages.Hello):
             is_connected = name in self.coordinator.run.membership.members
-            if is_connected and self._pids.get(name) == hello.pid:
+            was_asked = name in self.coordinator.run.membership.awaiting_reconnect
+            if is_connected and self._pids.get(name) == hello.pid and not was_asked:
                 return  # a duplicate response to two queries
             self._pids[name] = hello.pid
         if name in self._pids:
@@ -64,7 +65,7 @@ class CoordinatorDriver:
             self.coordinator.handle_loss(name, "killed", now_s)
 
     def tick(self, now_s: float) -> None:
-        if self.is_running:
+        if self.is_running and not self.is_asleep:
             self.coordinator.tick(now_s)
 
     def flush(self, now_s: float) -> None:
@@ -122,6 +123,8 @@ class VirtualTimeEngine(ABC):
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._num_scheduled = 0
         self._now_s = 0.0
+        self._transferring_until_s = 0.0  # when the last transfer that has begun ends
+        self._broken_pairs: list[frozenset[str]] = []
 
     @property
     def coordinator(self) -> Coordinator:
@@ -159,13 +162,23 @@ class VirtualTimeEngine(ABC):
 
     def _send_heartbeats(self) -> None:
         for name, agent in list(self._agents.items()):
-            if agent.held_actions is None:
-                since_s = self._now_s if agent.stuck_since_s is None else agent.stuck_since_s
-                self._driver.receive(
-                    name, messages.Heartbeat(computing_s=self._now_s - since_s), self._now_s
-                )
+            if agent.held_actions is None and not agent.num_outages:
+                self._driver.receive(name, self._heartbeat(agent), self._now_s)
         self._driver.tick(self._now_s)
         self._schedule(self.heartbeat_s, self._send_heartbeats)
+
+    def _heartbeat(self, agent: SimulatedAgent) -> messages.Heartbeat:
+        since_s = self._now_s if agent.stuck_since_s is None else agent.stuck_since_s
+        idle_s = self._now_s - max(agent.resumed_s, self._transferring_until_s)
+        return messages.Heartbeat(
+            computing_s=self._now_s - since_s,
+            num_connections=agent.num_connections,
+            endpoint=agent.endpoint,
+            waiting_s=max(0.0, idle_s) if agent.is_waiting else 0.0,
+        )
+
+    def _is_offline(self, name: str) -> bool:
+        return name in self._agents and self._agents[name].num_outages > 0
 
     def _run_in_agent(
         self, name: str, action: Callable[[], None], is_internal: bool = False
@@ -191,7 +204,8 @@ class VirtualTimeEngine(ABC):
 
     def _send_to_coordinator(self, name: str, message: messages.WireMessage) -> None:
         def arrive() -> None:
-            self._run_in_agent(name, lambda: self._driver.receive(name, message, self._now_s))
+            if not self._is_offline(name):
+                self._run_in_agent(name, lambda: self._driver.receive(name, message, self._now_s))
 
         self._schedule(self._control_latency_s(name), arrive)
 
@@ -199,7 +213,7 @@ class VirtualTimeEngine(ABC):
         incarnation = self._driver.incarnation
 
         def arrive() -> None:
-            if self._driver.incarnation == incarnation:
+            if self._driver.incarnation == incarnation and not self._is_offline(name):
                 self._run_in_agent(name, lambda: self._deliver(name, message))
 
         self._schedule(self._control_latency_s(name), arrive)
@@ -217,6 +231,8 @@ class VirtualTimeEngine(ABC):
             if fault.recover_after_s is not None:
                 inverse = replace(fault, factor=1 / fault.factor)
                 self._schedule(fault.recover_after_s, lambda: self._apply_slowdown(inverse))
+        elif fault.kind in ("outage", "sleep", "move", "pair", "offline", "asleep"):
+            self._break_network(fault)
         elif (agent := self._agents.get(fault.member)) is not None:
             if fault.kind == "stuck" and agent.stuck_actions is None:
                 agent.stuck_actions, release = [], self._release_stuck
@@ -227,6 +243,57 @@ class VirtualTimeEngine(ABC):
                 return
             if fault.recover_after_s is not None:
                 self._schedule(fault.recover_after_s, lambda: release(fault.member, agent))
+
+    def _break_network(self, fault: Fault) -> None:
+        if fault.kind == "pair":
+            self._broken_pairs.append(pair := frozenset((fault.member, fault.peer)))
+            self._recover(fault, lambda: self._broken_pairs.remove(pair))
+        elif fault.kind in ("offline", "asleep"):
+            self._isolate_first_machine(fault)
+        else:
+            self._disconnect(fault)
+            self._inject_fault(replace(fault, kind="stop" if fault.kind == "sleep" else "cut"))
+
+    def _isolate_first_machine(self, fault: Fault) -> None:
+        """Remote agents can still reach each other, and finish the rounds that need no more."""
+        if fault.kind == "asleep" and not self._driver.is_asleep:
+            self._driver.is_asleep = True
+            self._recover(fault, lambda: self._wake_coordinator(self._now_s - fault.at_s))
+        remote = [*filter(self.coordinator.run.is_remote, self._agents)]
+        for name in [*self._agents]:
+            if name in remote:
+                self._disconnect(replace(fault, member=name))
+                continue
+            for peer in remote:
+                self._break_network(replace(fault, member=name, kind="pair", peer=peer))
+            if fault.kind == "asleep":
+                self._inject_fault(replace(fault, member=name, kind="stop"))
+
+    def _wake_coordinator(self, pause_s: float) -> None:
+        self._driver.is_asleep = False
+        self.coordinator.run.membership.excuse_pause(pause_s, self._now_s)
+
+    def _disconnect(self, fault: Fault) -> None:
+        if (agent := self._agents.get(fault.member)) is None:
+            return
+        agent.num_outages += 1
+
+        def reconnect() -> None:
+            agent.num_outages -= 1
+            agent.num_connections += 1
+            if fault.kind == "move":
+                agent.endpoint = f"{fault.member}@{agent.num_connections}:1"
+            if self._agents.get(fault.member) is agent and not agent.num_outages:
+                self._driver.receive(fault.member, self._heartbeat(agent), self._now_s)
+
+        self._recover(fault, reconnect)
+
+    def _recover(self, fault: Fault, action: Callable[[], None]) -> None:
+        if fault.recover_after_s is not None:
+            self._schedule(fault.recover_after_s, action)
+
+    def _can_reach(self, a: str, b: str) -> bool:
+        return frozenset((a, b)) not in self._broken_pairs
 
     def _kill(self, fault: Fault) -> None:
         if self._agents.pop(fault.member, None) is None:

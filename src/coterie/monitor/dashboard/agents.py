@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie.monitor.screen_state import GONE_STATES, PRESENT_STATES
 
-ABSENT_STATES = GONE_STATES | {"suspected"}
+ABSENT_STATES = GONE_STATES | {"suspected", "set aside"}
 HALF_LIFE_S = 2.0  # The half-life of a report's weight in the recent figures.
 MAX_ABSENCES = 100  # The newest ones are kept for each agent.
 STRAGGLER_DELAY = 0.25  # An agent straggles if it delays the others for this part of the time.

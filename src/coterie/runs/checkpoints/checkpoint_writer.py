@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -73,11 +74,27 @@ class CheckpointWriter:
         self._thread = ThreadPoolExecutor(1, "checkpoints")
         self._pending: deque[Future[WrittenCheckpoint]] = deque()
         self._pending_best: deque[Future[list[events.Record]]] = deque()
+        # What a full disk has refused. Only the thread changes these.
+        self._unwritten: CheckpointData | None = None
+        self._unwritten_best: dict[str, FileData] = {}
 
     @property
     def is_busy(self) -> bool:
         """Whether a checkpoint is queued or being written."""
         return any(not future.done() for future in self._pending)
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """The size of the checkpoint and the best weights that a full disk has refused."""
+        files = self._unwritten.files.values() if self._unwritten else ()
+        return sum(map(len, (*files, *self._unwritten_best.values())))
+
+    def retry(self) -> None:
+        """Queue again what a full disk has refused."""
+        if self._unwritten is not None:
+            self.add(self._unwritten)
+        for name, data in [*self._unwritten_best.items()]:
+            self.add_best(name, data)
 
     def add(self, new_checkpoint: CheckpointData) -> None:
         """Queue a checkpoint, replacing any that is still queued."""
@@ -123,12 +140,16 @@ class CheckpointWriter:
         try:
             score = best_weights.keep_if_better(self._run_folder, name, data)
         except CheckpointError as failure:
+            if _is_from_full_disk(failure):
+                self._unwritten_best = self._unwritten_best | {name: data}
             return [events.RunWarning(text=str(failure))]
+        self._unwritten_best = {n: each for n, each in self._unwritten_best.items() if n != name}
         path = self._run_folder / name
         return [] if score is None else [events.Best(**best_weights.event_fields(path, score))]
 
     def _write(self, new_checkpoint: CheckpointData) -> WrittenCheckpoint:
         began_s, path, error = self._clock(), self._run_folder, ""
+        self._unwritten = None
         try:
             path = checkpoint.save(
                 self._run_folder,
@@ -139,4 +160,9 @@ class CheckpointWriter:
             )
         except CheckpointError as failure:
             error = str(failure)
+            self._unwritten = new_checkpoint if _is_from_full_disk(failure) else None
         return WrittenCheckpoint(new_checkpoint, path, self._clock() - began_s, error)
+
+
+def _is_from_full_disk(failure: CheckpointError) -> bool:
+    return getattr(failure.__cause__, "errno", None) in (errno.ENOSPC, errno.EDQUOT)

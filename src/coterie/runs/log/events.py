@@ -422,7 +422,7 @@ class Agent(Record, kind="agent"):
     member: str
     """Its name."""
     state: str
-    """The new state, such as "joined", "ready", "suspected", "lost" or "left"."""
+    """The new state, such as "joined", "ready", "suspected", "set aside", "lost" or "left"."""
     reason: str = OPTIONAL
     """Why the state has changed."""
     cores: float = OPTIONAL

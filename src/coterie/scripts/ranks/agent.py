@@ -6,7 +6,9 @@ import os
 import shutil
 import tempfile
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +16,19 @@ import torch
 
 from coterie.config.job import Job
 from coterie.config.user_code import shipped_code_advice
-from coterie.errors import EXIT_FAILED, quoted
-from coterie.machine.addresses import host_of
+from coterie.errors import EXIT_FAILED, JoinError, quoted
+from coterie.machine.addresses import (
+    address_towards,
+    dial,
+    format_host_port,
+    host_of,
+    peer_endpoint,
+)
 from coterie.machine.device_speed import measure_flops
 from coterie.machine.devices import visible_gpus
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.torch_device import empty_cache, used_bytes
+from coterie.runs.log.event_text import printable
 from coterie.scripts.ranks.backend.choice import describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
@@ -117,12 +126,14 @@ class RankAgent:
         self._incoming: dict[int, FileAssembler] = {}  # the snapshot of the next attempt
         self._snapshots = SnapshotSender(client.send_and_wait, hosting.staging_folder)
         self._relaunch: Relaunch | None = None
+        self._num_connections = 1
 
     def run(self) -> messages.Stop:
         """Follow orders until the coordinator ends the run, and return its message."""
         sent, due_s = None, 0.0
         try:
             while True:
+                self._follow_address()
                 self._poll_ranks()
                 if self._status != sent or time.monotonic() >= due_s:
                     sent, due_s = self._status, time.monotonic() + REPEAT_S
@@ -134,11 +145,34 @@ class RankAgent:
                         self._client.send(self._hosting.hello)
                     case messages.StateChunk(ticket=attempt):
                         self._incoming.setdefault(attempt, FileAssembler()).add(message)
+                    case messages.ProbeHosts(endpoints=endpoints):
+                        self._client.send(self._dial(endpoints))
+                    case messages.SetAside():
+                        print(printable(message.describe()), flush=True)
                     case RankOrder():
                         self._follow(message)
         finally:
             self._snapshots.close()
             self._end_ranks()
+
+    def _follow_address(self) -> None:
+        """Let later ranks use the current addresses of this machine and of the coordinator."""
+        client, hosting = self._client, self._hosting
+        if hosting.access is None or self._num_connections == client.num_connections:
+            return
+        with suppress(JoinError):  # Without a route, the next call tries again.
+            address = address_towards(client.endpoint)
+            hello = hosting.hello.model_copy(update={"endpoint": format_host_port(address, 0)})
+            access = replace(hosting.access, endpoint=client.endpoint)
+            self._hosting = replace(hosting, hello=hello, access=access)
+            self._num_connections = client.num_connections
+            if address != host_of(hosting.hello.endpoint):
+                self._update(store_endpoint=AddressStoreServer(address).endpoint)
+
+    def _dial(self, endpoints: Mapping[str, str]) -> messages.HostReachability:
+        host = host_of(self._hosting.access.endpoint) if self._hosting.access else ""
+        targets = {name: peer_endpoint(each, host) for name, each in endpoints.items()}
+        return messages.HostReachability(hosts=dial(targets))
 
     def _follow(self, order: RankOrder) -> None:
         earlier, self._order = self._order, order

@@ -39,6 +39,10 @@ SERVER = "hub"  # the parameter server's name, as stored in event logs
 HEARTBEAT_S = 0.5  # between an agent's heartbeats
 
 
+ECHO_TICKET = (
+    -3
+)  # The coordinator returns such a `StateChunk`, so that agents can measure the link.
+
 OUT_OF_MEMORY = "out of memory"
 
 
@@ -176,11 +180,11 @@ class StepProfile(WireMessage):
 
 
 class LinkMeasurements(WireMessage):
-    """An agent's measured links, as (peer, latency in seconds, bytes per second)."""
+    """The response to `ProbeLink`, which has no links if the peer is unreachable."""
 
     kind: Literal["link-measurements"] = "link-measurements"
-    group_version: Count
-    links: tuple[tuple[str, NonNegative, Positive], ...]
+    peer: str
+    links: tuple[tuple[str, NonNegative, Positive], ...]  # (peer, latency in s, bytes per second)
 
 
 class HostReachability(WireMessage):
@@ -427,7 +431,6 @@ class Membership(WireMessage):
     last_issued_round: int = 0  # A server that started later has not seen this round.
     at_once: bool = False
     discards_work: bool = False  # whether the receiver discards its unfinished rounds
-    only_probes: bool = False  # The group only measures its links, so no state is sent.
 
 
 class SetAside(WireMessage):
@@ -437,6 +440,10 @@ class SetAside(WireMessage):
     reason: str
     retry_s: NonNegative
 
+    def describe(self) -> str:
+        """Return the text for the owner of the agent's machine."""
+        return f"The run has set this agent aside for {self.retry_s:.0f} s. {self.reason}"
+
 
 class FinishSync(WireMessage):
     """Asks an agent to finish a synchronisation that overlaps with local steps, and to report."""
@@ -445,11 +452,19 @@ class FinishSync(WireMessage):
     group_version: int
 
 
-class ProbeLinks(WireMessage):
-    """Asks an agent to measure its link to every other agent, one pair at a time."""
+class Introduction(WireMessage):
+    """Lets another agent connect, because it is about to measure the link."""
 
-    kind: Literal["probe-links"] = "probe-links"
-    group_version: int
+    kind: Literal["introduction"] = "introduction"
+    contact: Endpoint
+
+
+class ProbeLink(WireMessage):
+    """Asks an agent to measure its link to a peer. `SERVER` stands for the coordinator's port."""
+
+    kind: Literal["probe-link"] = "probe-link"
+    peer: str
+    contact: Endpoint = ""
 
 
 class Block(WireMessage):
@@ -581,9 +596,9 @@ AgentMessage = Annotated[
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
-    Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
+    Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLink | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
-    | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside,
+    | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction,
     _BY_KIND,
 ]  # fmt: skip
 

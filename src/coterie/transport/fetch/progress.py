@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import sys
 import time
@@ -21,7 +23,7 @@ def check_free_space(folder: Path, num_bytes: int, what: str, remedy: str) -> No
         raise JobError(
             f"Receiving {what} needs {format_size(needed_bytes, 'MB')} in {folder}, but only "
             f"{format_size(free_bytes, 'MB')} are free. {remedy}"
-        )
+        ) from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 class TransferProgress:

@@ -69,7 +69,7 @@ export function table(label, rows, columns, kind) {
 
 const TONES = {
   good: ["running", "done", "training", "healed", "rejoined", "returned"],
-  warn: ["straggler", "suspected", "interrupted", "cut short", "offline", "warning", "fault", "rejected"],
+  warn: ["straggler", "suspected", "set aside", "interrupted", "cut short", "offline", "warning", "fault", "rejected"],
   bad: ["lost", "refused", "failed", "error"],
 };
 

@@ -1,0 +1,48 @@
+"""Finds the agents that cannot reach each other, so that the next ranks can start without them."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from coterie.coordinator.ranks.run_state import Dials, RanksRun
+from coterie.machine.addresses import host_of
+from coterie.transport.control import messages
+
+RESPONSE_S = 10.0  # Agents give up on a connection much sooner, so this only covers lost messages.
+
+
+def settle_connections(run: RanksRun) -> bool:
+    """Test the connections if that is due, and return whether the ranks may start."""
+    dials = run.dials
+    if dials.is_due and dials.until_s is None:
+        _request_dials(run)
+    if dials.awaited & run.statuses.keys() and run.now_s < (dials.until_s or 0.0):
+        return False
+    # One direction is enough for a link, but all ranks must reach the address store of rank 0.
+    broken = ((a, b) for a, b in dials.failed if b == run.home or (b, a) in dials.failed)
+    pairs = {frozenset(pair) for pair in broken if {*pair} <= run.statuses.keys()}
+    while counts := Counter(name for pair in pairs for name in pair):
+        name = max(counts, key=lambda n: (counts[n], run.is_remote(n), n != run.home, n))
+        peers = sorted(peer for pair in pairs if name in pair for peer in pair - {name})
+        reason = f"It cannot connect to {' and '.join(peers)}."
+        run.membership.back_offs[name].add_failure(run.now_s, reason, is_lasting=True)
+        pairs = {pair for pair in pairs if name not in pair}
+    run.dials = Dials()
+    return True
+
+
+def record_dials(run: RanksRun, name: str, message: messages.HostReachability) -> None:
+    """Record which agents an agent could not connect to."""
+    if name in run.dials.awaited:
+        run.dials.awaited.remove(name)
+        failed = (peer for peer, is_open in message.hosts.items() if not is_open)
+        run.dials.failed |= {(name, peer) for peer in failed if peer != name}
+
+
+def _request_dials(run: RanksRun) -> None:
+    run.dials.until_s = run.now_s + RESPONSE_S
+    stores = {name: status.store_endpoint for name, status in run.statuses.items()}
+    for name, own in stores.items():
+        if others := {n: each for n, each in stores.items() if host_of(each) != host_of(own)}:
+            run.dials.awaited.add(name)
+            run.outbox.send(name, messages.ProbeHosts(endpoints=others))

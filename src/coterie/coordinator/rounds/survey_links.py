@@ -1,0 +1,244 @@
+"""Tests and measures the links of agents, while the group continues to train.
+
+An agent's host first dials the other hosts, and they dial it. One direction is enough. The agent
+then measures its links one by one. A link that leads through a parameter server is derived from the
+links of both agents to the coordinator's port. Agents do all this in a thread, and report a failure
+after a deadline.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from dataclasses import asdict, replace
+from itertools import combinations
+
+from coterie.coordinator.set_aside import set_aside
+from coterie.coordinator.state.agents import Liveness
+from coterie.coordinator.state.membership import MAX_FULL_MESH, pairs_to_dial
+from coterie.coordinator.state.planning import uses_server
+from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.waits import Steps, Wait
+from coterie.runs.log import events
+from coterie.transport.control import messages
+from coterie.transport.control.messages import SERVER
+from coterie.world import Link
+
+NUM_LANDMARKS = 4  # Each of many agents measures its links to these agents and to its neighbour.
+
+
+def survey_all(run: Run) -> Steps:
+    """Wait until the links of all agents that have timed their steps are known."""
+    survey = run.membership.survey
+    survey.is_active = True
+    advance_survey(run)
+
+    def dialing() -> set[str]:
+        return {dialer for dialer, _ in survey.dials.values()}
+
+    yield Wait(
+        lambda: run.is_interrupted or not survey.dials, "agents to connect to each other", dialing
+    )
+
+    def is_done() -> bool:
+        phases = {*survey.phases.values()}
+        return run.is_interrupted or phases == {"done"} or not run.membership.members
+
+    yield Wait(is_done, "agents to measure their links", lambda: survey.measuring_names)
+
+
+def survey_group_again(run: Run) -> Steps:
+    """Measure the links within the group again, and wait for the results."""
+    survey, members = run.membership.survey, run.membership.group.members
+    survey.outdated |= set(map(frozenset, combinations(members, 2)))
+    for name in members:
+        survey.server_links.pop(name, None)
+        survey.phases[name] = "dialing"
+    advance_survey(run)
+
+    def missing() -> list[str]:
+        return [name for name in members if survey.phases.get(name, "done") != "done"]
+
+    yield Wait(
+        lambda: run.is_interrupted or not missing(), "agents to measure their links", missing
+    )
+
+
+def advance_survey(run: Run) -> None:
+    """Begin the surveys of new agents, and send all requests that are due."""
+    membership, survey = run.membership, run.membership.survey
+    if not survey.is_active or run.is_ending or run.is_done:
+        return
+    fresh = [name for name in membership.members if _is_due(run, name)]
+    survey.phases |= dict.fromkeys(fresh, "dialing")
+    if "dialing" in survey.phases.values() and (fresh or not survey.dials):
+        _request_dials(run)
+    dialing = (name for name, phase in survey.phases.items() if phase == "dialing")
+    for name in [] if survey.dials else sorted(dialing):
+        survey.phases[name] = "measuring"
+        _queue_direct_links(run, name)
+    measuring = [name for name, phase in survey.phases.items() if phase == "measuring"]
+    for name in [] if survey.is_busy(SERVER) and _is_relayed(run) else measuring:
+        if name in survey.phases and not survey.is_busy(name):
+            _finish(run, name)
+    for name, peer in survey.next_pairs():
+        contact = ""
+        if peer != SERVER:
+            own, contact = (membership.members[each].hello.endpoint for each in (name, peer))
+            run.outbox.send(peer, messages.Introduction(contact=own))
+        run.outbox.send(name, messages.ProbeLink(peer=peer, contact=contact))
+
+
+def _is_due(run: Run, name: str) -> bool:
+    membership = run.membership
+    if name in membership.survey.phases or name in run.planning.left_out:
+        return False
+    is_waiting = name not in membership.up_to_date and membership.members[name].device is not None
+    return is_waiting and not membership.is_set_aside(name, run.now_s) and _is_alive(run, name)
+
+
+def _is_alive(run: Run, name: str) -> bool:
+    return run.membership.members[name].detector.liveness(run.now_s) is Liveness.ALIVE
+
+
+def _peers(run: Run) -> list[str]:
+    """Return the agents that a plan may combine."""
+    membership = run.membership
+    names = {*membership.survey.phases, *membership.up_to_date, *run.planning.left_out}
+    return sorted(names & membership.members.keys())
+
+
+def _is_relayed(run: Run) -> bool:
+    requested = run.planning.requested_strategy
+    return run.planning.is_asynchronous or (requested is not None and uses_server(requested))
+
+
+# -- reachability ---------------------------------------------------------------------------------
+
+
+def _request_dials(run: Run) -> None:
+    membership, survey = run.membership, run.membership.survey
+    alive = [] if _is_relayed(run) else [name for name in _peers(run) if _is_alive(run, name)]
+    agent_of = {membership.host_of(name): name for name in reversed(alive)}
+    endpoints = defaultdict[str, dict[str, str]](dict)
+    for pair in sorted(pairs_to_dial(sorted(agent_of))):
+        is_known = pair in membership.dial_results and pair not in survey.doubted_dials
+        if not (is_known or pair in survey.dials):
+            dialer, target = survey.dials[pair] = agent_of[pair[0]], agent_of[pair[1]]
+            survey.doubted_dials.discard(pair)
+            endpoints[dialer][pair[1]] = membership.members[target].hello.endpoint
+    for dialer, targets in endpoints.items():
+        run.outbox.send(dialer, messages.ProbeHosts(endpoints=targets))
+
+
+def handle_reachability(run: Run, name: str, message: messages.HostReachability) -> None:
+    """Record which other machines an agent could connect to."""
+    membership = run.membership
+    if name not in membership.members:
+        return
+    origin, dials = membership.host_of(name), membership.survey.dials
+    hosts = {host: ok for host, ok in message.hosts.items() if dials.pop((origin, host), None)}
+    _record_dials(run, name, hosts)
+
+
+def _record_dials(run: Run, name: str, hosts: dict[str, bool]) -> None:
+    """Record the results, and log the hosts that have also failed to dial this agent's host."""
+    origin, results = run.membership.host_of(name), run.membership.dial_results
+    results |= {(origin, host): ok for host, ok in hosts.items()}
+    failed = (host for host, ok in hosts.items() if not ok)
+    if silent := sorted(host for host in failed if not results.get((host, origin), True)):
+        listed = ", ".join(host.partition("/")[0] for host in silent)
+        text = f"{name} cannot connect to the agents on {listed}"
+        run.outbox.log(events.Unreachable(member=name, origin=origin, silent=silent, text=text))
+
+
+def _may_take_part(run: Run, name: str) -> bool:
+    """Set an agent aside if the requested strategy needs a link that it lacks.
+
+    Before training has begun, the run ends instead if it has started both agents itself.
+    """
+    requested, membership = run.planning.requested_strategy, run.membership
+    if requested is None or uses_server(requested) or name in membership.up_to_date:
+        return True
+    if all(membership.dial_results.values()):
+        return True
+    for peer in _peers(run):
+        if not membership.is_cut_off(name, peer):
+            continue
+        a, b = sorted((name, peer))
+        reason = (
+            f"{a} and {b} cannot connect to each other, which {requested} needs. Use `strategy: "
+            "auto`, or a strategy with a parameter server."
+        )
+        if not (run.has_begun or run.is_remote(a) or run.is_remote(b)):
+            run.fail(reason)
+            return False
+        is_settled = run.has_begun or run.is_remote(name) or peer in membership.up_to_date
+        set_aside(run, name if is_settled else peer, reason)
+        if is_settled:
+            return False
+    return True
+
+
+# -- measurements ---------------------------------------------------------------------------------
+
+
+def _unknown_peers(run: Run, name: str) -> list[str]:
+    """Return the peers whose links an agent lacks. Among many agents, a sample has to do."""
+    links, outdated, peers = run.measurements.links, run.membership.survey.outdated, _peers(run)
+    if len(peers) > MAX_FULL_MESH:
+        peers = [peers[peers.index(name) - 1], *peers[:: math.ceil(len(peers) / NUM_LANDMARKS)]]
+    pairs = ((peer, frozenset((name, peer))) for peer in dict.fromkeys(peers) if peer != name)
+    return [peer for peer, pair in pairs if pair not in links or pair in outdated]
+
+
+def _queue_direct_links(run: Run, name: str) -> None:
+    for peer in [] if _is_relayed(run) else _unknown_peers(run, name):
+        if not run.membership.is_cut_off(name, peer):
+            run.membership.survey.add(name, peer)
+
+
+def _finish(run: Run, name: str) -> None:
+    """End an agent's survey, or queue the measurements that it still lacks."""
+    if not _may_take_part(run, name):
+        return
+    survey = run.membership.survey
+    _queue_direct_links(run, name)
+    if survey.is_busy(name):
+        return
+    for peer in _unknown_peers(run, name):
+        if lacking := [each for each in (name, peer) if each not in survey.server_links]:
+            survey.add(lacking[0], SERVER)
+            return
+        own, other = survey.server_links[name], survey.server_links[peer]
+        bytes_per_s = min(own.bytes_per_s, other.bytes_per_s)
+        _record_link(run, Link(name, peer, own.latency_s + other.latency_s, bytes_per_s))
+    survey.phases[name] = "done"
+
+
+def handle_links(run: Run, name: str, message: messages.LinkMeasurements) -> None:
+    """Record an agent's measured links, and the peer that it could not reach."""
+    membership, survey = run.membership, run.membership.survey
+    if name not in membership.members:
+        return
+    for peer, latency_s, bytes_per_s in message.links:
+        link = Link(name, peer, latency_s, bytes_per_s)
+        if peer == SERVER:
+            survey.server_links[name] = link
+        elif peer != name:
+            _record_link(run, link)
+    if survey.partners.get(name) == message.peer:
+        survey.release(name)
+        if not message.links and message.peer != SERVER and _is_alive(run, message.peer):
+            host = membership.host_of(message.peer)
+            membership.dial_results[host, membership.host_of(name)] = False
+            _record_dials(run, name, {host: False})
+
+
+def _record_link(run: Run, link: Link) -> None:
+    survey, (a, b) = run.membership.survey, sorted((link.a, link.b))
+    link, pair = replace(link, a=a, b=b), frozenset((a, b))
+    run.measurements.links[pair] = link
+    survey.outdated.discard(pair)
+    survey.remove(a, b)
+    run.outbox.log(events.LinkMeasured(**asdict(link)))

@@ -1,0 +1,38 @@
+"""Decides for how long an agent that keeps failing is set aside."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+NUM_FREE_FAILURES = 2  # After these, an agent may return at once.
+FIRST_WAIT_S, MAX_WAIT_S = 5.0, 600.0
+FORGIVEN_AFTER_S = 60.0  # of work without a failure
+
+
+@dataclass
+class BackOff:
+    """One agent's failures in quick succession. The wait doubles with each of them.
+
+    >>> back_off = BackOff()
+    >>> [back_off.add_failure(0.0, "it was silent") for _ in range(5)]
+    [0.0, 0.0, 5.0, 10.0, 20.0]
+    >>> back_off.working_since_s = 20.0
+    >>> back_off.add_failure(90.0, "it was silent")
+    0.0
+    """
+
+    num_failures: int = 0
+    until_s: float = 0.0
+    reason: str = ""
+    working_since_s: float = math.inf
+
+    def add_failure(self, now_s: float, reason: str, is_lasting: bool = False) -> float:
+        """Record a failure, and return the wait. A lasting cause is never retried at once."""
+        if now_s > self.working_since_s + FORGIVEN_AFTER_S:
+            self.num_failures = 0
+        self.num_failures = max(self.num_failures, NUM_FREE_FAILURES * is_lasting) + 1
+        num_doublings = min(self.num_failures - NUM_FREE_FAILURES - 1, 16)
+        wait_s = min(MAX_WAIT_S, FIRST_WAIT_S * 2.0**num_doublings) if num_doublings >= 0 else 0.0
+        self.until_s, self.reason, self.working_since_s = now_s + wait_s, reason, math.inf
+        return wait_s

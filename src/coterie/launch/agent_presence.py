@@ -1,0 +1,90 @@
+"""Works beside an agent's worker: follows its address, reports its waits and measures links."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Any
+
+from coterie.agents.profiling.links import LinkProber
+from coterie.agents.runtime import effects
+from coterie.agents.runtime.executor import AgentTransports
+from coterie.agents.shared_data import Execute
+from coterie.errors import JoinError
+from coterie.machine.addresses import address_towards
+from coterie.runs.log.event_text import printable
+from coterie.sync.collective_ops import CollectiveOp
+from coterie.transport.control.channel import ControlClient
+from coterie.transport.control.messages import Introduction, Membership, Reconnected, SetAside
+
+WAITS = (
+    effects.ReceiveMessage
+    | effects.ReceiveTensor
+    | effects.SendTensor
+    | effects.ReceiveBytes
+    | effects.FormGroup
+    | effects.FinishCollective
+    | CollectiveOp
+)
+
+
+class AgentPresence:
+    """Fills an agent's heartbeats, and takes the messages that must not wait for its worker."""
+
+    def __init__(self, client: ControlClient, transports: AgentTransports) -> None:
+        self._client, self._transports = client, transports
+        self._prober = LinkProber(client.send, transports.dial, transports.measure_link)
+        self._waiting_since_s: float | None = None
+        self._moved_bytes, self._moved_s = 0, 0.0
+        self._num_connections = client.num_connections
+        self._intercept_others = client.intercept
+        client.intercept, client.heartbeat_fields = self._intercept, self._heartbeat_fields
+
+    def close(self) -> None:
+        self._prober.close()
+
+    def watching(self, execute: Execute) -> Execute:
+        """Return an executor that records when the worker waits for other machines."""
+
+        def execute_watched(effect: Any) -> Any:
+            if isinstance(effect, effects.SendMessage) and isinstance(effect.message, Reconnected):
+                effect = effects.SendMessage(self._with_contact(effect.message))
+            if not isinstance(effect, WAITS):
+                return execute(effect)
+            self._waiting_since_s = time.monotonic()
+            try:
+                return execute(effect)
+            finally:
+                self._waiting_since_s = None
+
+        return execute_watched
+
+    def _with_contact(self, message: Reconnected) -> Reconnected:
+        endpoint = self._transports.contact or message.hello.endpoint
+        hello = message.hello.model_copy(update={"endpoint": endpoint})
+        return message.model_copy(update={"hello": hello})
+
+    def _intercept(self, message: object) -> bool:
+        if isinstance(message, Membership) and self._transports.contact in message.contacts:
+            self._transports.introduce(message.contacts)  # Links open while the worker computes.
+        if isinstance(message, Introduction):
+            self._transports.introduce([message.contact])
+            return True
+        if not isinstance(message, SetAside):
+            return self._prober.intercept(message) or self._intercept_others(message)
+        with suppress(OSError):  # The output may be on a full disk.
+            print(printable(message.describe()), flush=True)
+        return True
+
+    def _heartbeat_fields(self) -> dict[str, Any]:
+        client, transports, now_s = self._client, self._transports, time.monotonic()
+        if self._num_connections != client.num_connections:
+            self._prober.abort()
+            with suppress(JoinError, OSError):  # Without a route, the next heartbeat tries again.
+                transports.move(address_towards(client.endpoint), client.endpoint)
+                self._num_connections = client.num_connections
+        if (moved_bytes := transports.moved_bytes) != self._moved_bytes:
+            self._moved_bytes, self._moved_s = moved_bytes, now_s
+        since_s = self._waiting_since_s
+        waiting_s = 0.0 if since_s is None else max(0.0, now_s - max(since_s, self._moved_s))
+        return {"endpoint": transports.contact, "waiting_s": waiting_s}

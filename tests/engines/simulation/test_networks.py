@@ -1,0 +1,137 @@
+"""Outages, sleep, new addresses and broken links neither stall a run nor lose a sample."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+
+from coterie.coordinator.state.agents import ABSENCE_LIMIT_S
+from coterie.engines.simulation.faults import Fault
+from coterie.engines.simulation.simulation import Simulation
+from coterie.runs.log.audit import audit
+from coterie.transport.control import messages
+from tests.engines.conftest import NUM_TRAIN, job, setup, world
+
+STRATEGIES = [
+    *("all-reduce", "parameter-server", "asynchronous(2)", "trimmed-mean(2)", "auto", "diloco(2)"),
+    *("streaming-diloco(4, 2)", "decoupled-diloco(2, 2)", "gossip(2)", "parameter-server(2)"),
+]
+KINDS = ["outage", "sleep", "move", "pair", "offline", "asleep", "kill"]
+BEGUN_S = 40.0
+
+
+class Run(Simulation):
+    """A run on slow machines, whose few steps last for minutes. Only `a` is local by default."""
+
+    heartbeat_s = 0.5
+
+    def __init__(self, strategy, faults, minutes=2.0, own=("a",), use_all=True, latency_s=0.02):
+        fast = world("abcd", latency_s)
+        slow = [replace(d, overhead_s=0.8, per_sample_s=40 * d.per_sample_s) for d in fast.devices]
+        given = job(strategy, agents={"use_all": use_all}, until={"minutes": minutes})
+        self.sent = []
+        with torch.random.fork_rng(devices=[]):
+            super().__init__(given, setup(), replace(fast, devices=(*slow,)), faults, None, own)
+            self.events = self.run(60 * minutes + 2 * ABSENCE_LIMIT_S).events
+        self.state = self.coordinator.run
+
+    def _send_to_agent(self, name, message):
+        self.sent.append((name, message))
+        super()._send_to_agent(name, message)
+
+    def of(self, kind, **fields):
+        return [e for e in self.events if e["kind"] == kind and fields.items() <= e.items()]
+
+    def notices(self, to):
+        return [m for name, m in self.sent if name == to and isinstance(m, messages.SetAside)]
+
+    def check(self, members="abcd"):
+        assert self.state.is_done, f"it hangs: {self.of('waiting')[-1:]}"
+        assert self.state.failure == ""
+        found = audit([{"kind": "run", "num_train": NUM_TRAIN}, *self.events])
+        assert found.is_exact
+        assert found.epochs
+        known = {*self.state.membership.group.members, *self.state.planning.left_out}
+        assert known == {*members}
+        assert not self.of("disagreement")
+        return self
+
+
+def random_faults(seed):
+    draw, faults = random.Random(seed), []
+    for _ in range(4):
+        kind, (name, peer) = draw.choice(KINDS), draw.sample("bcd", 2)
+        seconds = draw.choice([0.2, 1.0, 4.0, 15.0, 70.0])
+        faults.append(Fault(name, BEGUN_S + 40 * draw.random(), seconds, kind, peer=peer))
+    return faults
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 60))]
+)
+def test_every_machine_returns_and_no_sample_is_lost(seed):
+    run = Run(STRATEGIES[seed % len(STRATEGIES)], random_faults(seed), minutes=4.0).check()
+    assert not [event for event in run.of("warning") if "formed again" in event["text"]]
+
+
+@pytest.mark.parametrize("kind", ["move", "outage", "sleep", "pair"])
+def test_the_others_pause_for_at_most_five_virtual_seconds(kind):
+    run = Run("all-reduce", [Fault("b", BEGUN_S, 10.0, kind, peer="c")], minutes=1.2).check()
+    assert 0.0 < max(event["seconds"] for event in run.of("pause")) < 5.0
+
+
+def test_a_quick_reconnect_loses_no_order():
+    faults = [Fault("b", BEGUN_S + 7.3 * n, 0.9, "move") for n in range(2)]
+    run = Run("all-reduce", faults, minutes=1.0).check()
+    assert run.state.membership.group.contacts[run.state.membership.group.members.index("b")] == (
+        "b@3:1"
+    )
+
+
+def test_one_end_of_a_broken_link_is_told_why_and_tried_ever_more_rarely():
+    run = Run("all-reduce", [Fault("a", BEGUN_S, 30.0, "pair", peer="b")]).check()
+    assert run.notices("b")[0].reason == "Its connection to a has failed."
+    assert [round(notice.retry_s) for notice in run.notices("b")] == [5, 10, 20]
+    assert len(run.of("term")) == 3, "the tries do not disturb the group"
+
+
+def test_an_agent_that_keeps_failing_is_set_aside():
+    faults = [Fault("b", BEGUN_S + 6 * n, 2.5, "outage") for n in range(10)]
+    run = Run("all-reduce", faults, minutes=2.5).check()
+    assert "several times in a row" in run.notices("b")[0].reason
+    assert len(run.of("agent", member="b", state="suspected")) < len(faults)
+
+
+@pytest.mark.parametrize("kind", ["offline", "asleep"])
+@pytest.mark.parametrize("own", [(), ("a",)])
+def test_the_first_machine_may_be_away_for_long(kind, own):
+    minutes = 2.5 if own and kind == "offline" else 6.0
+    run = Run("all-reduce", [Fault("", BEGUN_S, 50 * minutes - 40, kind)], minutes, own).check()
+    if not own and kind == "offline":
+        assert "no response from" in run.of("waiting", over=False)[-1]["text"]
+
+
+def test_a_run_gives_up_on_its_only_machines_after_an_hour():
+    run = Run("all-reduce", [Fault("", BEGUN_S, None, "offline")], own=())
+    assert run.state.is_model_lost
+    assert run.events[-1]["time_s"] > ABSENCE_LIMIT_S
+
+
+def test_a_newcomer_on_a_long_link_is_measured_while_the_others_train():
+    run = Run("all-reduce", [Fault("d", BEGUN_S + 20, 0.5, "move")], latency_s=0.2)
+    links = [e["time_s"] for e in run.check().of("link") if e["time_s"] > BEGUN_S + 20]
+    assert len(links) == 3
+    assert len([e for e in run.of("block") if links[0] < e["time_s"] < links[-1]]) >= 3
+
+
+def test_a_group_that_only_waits_is_formed_again():
+    class Lossy(Run):
+        def _submit_call(self, name, call):
+            if name != "b" or self._now_s < BEGUN_S or self._memberships[name].version > 1:
+                super()._submit_call(name, call)
+
+    run = Lossy("all-reduce", []).check()
+    assert "no agent has computed or sent anything" in run.of("warning")[0]["text"]
