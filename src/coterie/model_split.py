@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 
@@ -111,6 +111,15 @@ class ModelSize:
 
 
 @dataclass(frozen=True)
+class DirectLink:
+    """A working link to another agent, which bypasses the coordinator."""
+
+    peer: str
+    latency_s: float  # one way
+    bytes_per_s: float
+
+
+@dataclass(frozen=True)
 class StageMachine:
     """The measurements of an agent that can hold a shard."""
 
@@ -122,6 +131,7 @@ class StageMachine:
     latency_s: float = 0.0  # one way, to the coordinator
     link_bytes_per_s: float = float("inf")
     gpu_bits: int = 0  # in which its GPU computes by default, or 0 on a CPU
+    direct_links: tuple[DirectLink, ...] = field(default=(), hash=False)
 
 
 @dataclass(frozen=True)
@@ -171,8 +181,9 @@ class SplitPlan:
     reasons: tuple[str, ...] = ()
     micro_tokens: int = 0  # in a training micro-batch, unless one example is longer
     cache_tokens: int = 0  # that each pipeline of a server can cache
-    break_even_bytes_per_s: float = 0.0  # below which a link is the bottleneck
+    break_even_bytes_per_s: float = 0.0  # below which the coordinator's link is the bottleneck
     is_link_bound: bool = False
+    direct_pairs: tuple[tuple[str, str], ...] = ()  # neighbours that bypass the coordinator
 
     @property
     def stages(self) -> tuple[PlannedStage, ...]:

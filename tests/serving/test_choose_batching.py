@@ -18,7 +18,7 @@ from coterie.serving.inputs.made_up_inputs import find_outputs
 from coterie.serving.inputs.preprocessing import read_tensors, transform_samples
 from coterie.serving.models.torch_model import TorchModel, name_outputs
 from coterie.serving.outputs import predictions
-from coterie.serving.stages.pipeline import StagedModel, stage_calls, with_batching
+from coterie.serving.stages.pipeline import StagedModel, Stages, with_batching
 from coterie.stages.wire import Message
 from tests.support.asgi import answer_of, ask
 
@@ -219,14 +219,15 @@ def test_stages_divide_a_batch_only_if_its_rows_are_independent(name):
     function, (batch,) = (INDEPENDENT | DEPENDENT)[name], samples(3)
 
     class Stage(Function):
-        async def call(self, command, request):
+        is_local = True
+
+        async def call(self, command, request, tickets):
             with torch.no_grad():
                 return Message(tensors=name_outputs(self(*request.tensors.values())))
 
     async def predict():
-        outline = await with_batching(opened(function), stages)
-        asks = stage_calls(stages)
-        staged = StagedModel(outline, asks, asyncio.get_running_loop())
+        outline = await with_batching(opened(function), Stages(stages, None))
+        staged = StagedModel(outline, Stages(stages, None), asyncio.get_running_loop())
         return await asyncio.to_thread(staged.predict, {"input": batch.numpy()})
 
     stages = [Stage(nn.Identity()), Stage(function)]

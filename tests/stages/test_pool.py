@@ -151,7 +151,8 @@ def test_a_joined_machine_that_cannot_work_is_left_out(monkeypatch):
     for name, services in {"good": {"r": lambda _: Recorder()}, "bad": {}}.items():
         pool.add(agent := in_process_agent(name, services))
         agent.is_local = False
-    assert [machine.name for machine in asyncio.run(pool.measure())] == ["good"]
+    asyncio.run(pool.measure())
+    assert [machine.name for machine in pool.machines()] == ["good"]
     assert changes == [("bad", "lost")]
 
 
@@ -183,6 +184,7 @@ def test_a_frozen_agent_is_lost_and_restarts_with_its_limit(monkeypatch):
             with pytest.raises(CallLost):
                 await first.call("agent.measure")
             await pool.wait_for(1)
-            return await pool.measure()
+            await pool.measure()
+            return pool.machines()
 
     assert [machine.memory_bytes for machine in asyncio.run(run())] == [10**9]

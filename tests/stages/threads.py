@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from coterie.launch import choose_trainer, split_coordinator
 from coterie.launch.result import RunResult
+from coterie.launch.split_run import SplitLoop
 from coterie.model_split import StageMachine
 from coterie.stages.pool import AgentPool, in_process_agent
 from coterie.stages.training import learner, state
@@ -21,34 +22,43 @@ SLOW = StageMachine("", 10**11, 0, flops_per_s=1e6, read_bytes_per_s=1e9)
 
 
 class Threads:
-    """Agents in this process. `faults` maps a command and its count to a function of the agent."""
+    """Agents in this process. `faults` maps a command and its count to a function of the agent.
+
+    If that returns frames, they are the response. With a `network`, the agents count as joined.
+    """
 
     def __init__(self):
         self.machine, self.faults, self.counts, self.calls = SLOW, {}, Counter(), []
+        self.network, self.stuck = None, set()
 
     @asynccontextmanager
     async def open_pool(self, settings, on_change):
-        self.pool, self.loop = AgentPool(), asyncio.get_running_loop()
+        self.pool, self.loop = AgentPool(on_change=on_change), asyncio.get_running_loop()
         self.context = StageContext(root=settings.root, offer=settings.full_offer(""))
         settings.on_listen("127.0.0.1:0", None)
         for name in settings.local_names:
             self.add(name)
+        for agent in self.pool.agents.values() if self.network else ():
+            await self.pool.routes.measure(agent)
         yield self.pool
 
-    def add(self, name, **changes):
+    def add(self, name, is_unmeasured=False, **changes):
         services = {"train": TrainingStage, "weights": WeightsService}
-        agent = in_process_agent(name, services, self.context)
+        create = self.network.agent if self.network else in_process_agent
+        agent = create(name, services, self.context)
         respond = agent.send
 
         async def send(frames):
             command = json.loads(frames[0])[0].removeprefix("train.")
             self.counts[command] += 1
             self.calls.append((name, command))
-            self.faults.get((command, self.counts[command]), lambda name: None)(name)
-            return await respond(frames)
+            if (name, command) in self.stuck:
+                await asyncio.Future()
+            response = self.faults.get((command, self.counts[command]), lambda name: None)(name)
+            return response or await respond(frames)
 
         agent.send = send
-        self.pool.add(agent, replace(self.machine, name=name, **changes))
+        self.pool.add(agent, None if is_unmeasured else replace(self.machine, name=name, **changes))
 
     def kill(self, name):
         self.pool.remove(name)
@@ -58,8 +68,20 @@ def coordinate_here(folder, resume, show, is_split):
     return RunResult(folder, *split_coordinator.train_split(folder, resume, show=show))
 
 
-def use_threads(monkeypatch):
+async def between_steps_patiently(loop, between_steps=SplitLoop._between_steps):
+    """Wait for the preparation of a move, so that it happens at a known step."""
+    placement = loop._placement
+    if placement._move is None:
+        placement.reason_to_move()
+    if placement._move is not None:
+        await asyncio.wait([placement._move])
+    await between_steps(loop)
+
+
+def use_threads(monkeypatch, is_patient=True):
     agents = Threads()
+    if is_patient:
+        monkeypatch.setattr(SplitLoop, "_between_steps", between_steps_patiently)
     monkeypatch.setattr(choose_trainer, "supervise_run", coordinate_here)
     monkeypatch.setattr(split_coordinator, "open_pool", agents.open_pool)
     monkeypatch.setattr(state, "MESSAGE_VALUES", 3000)  # slices the embeddings

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from coterie.config.cluster import Cluster
+from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
-from coterie.model_split import ModelSize, SplitPlan, StageMachine, Training
+from coterie.model_split import DirectLink, ModelSize, SplitPlan, StageMachine, Training
 from coterie.planner.split.memory import PROCESS_BYTES, Work, fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 
@@ -105,7 +106,11 @@ def _amount(count: int) -> str:
 
 
 def described_machines(cluster: Cluster) -> list[StageMachine]:
-    """Return the machines of a cluster file. The first one runs the coordinator."""
+    """Return the machines of a cluster file. The first one runs the coordinator.
+
+    The others send to each other directly, wherever the file describes a link.
+    """
+    joined = [(name, kind) for kind in cluster.machines for name in kind.names][1:]
     machines: list[StageMachine] = []
     for kind in cluster.machines:
         if not (kind.memory_gb and kind.tflops and kind.memory_gb_per_s):
@@ -118,8 +123,23 @@ def described_machines(cluster: Cluster) -> list[StageMachine]:
         for name in kind.names:
             machine = StageMachine(name, memory_bytes, PROCESS_BYTES, *speeds)
             if machines:
-                link = cluster.link_between(cluster.machines[0], kind)
-                latency_s, bytes_per_s = link.latency_ms / 1e3, link.mbit_per_s * 1e6 / 8
+                latency_s, bytes_per_s = _link(cluster, cluster.machines[0], kind)
+                direct = _direct_links(cluster, kind, (each for each in joined if each[0] != name))
                 machine = replace(machine, latency_s=latency_s, link_bytes_per_s=bytes_per_s)
+                machine = replace(machine, direct_links=tuple(direct))
             machines.append(machine)
     return machines
+
+
+def _direct_links(
+    cluster: Cluster, kind: MachineSpec, others: Iterable[tuple[str, MachineSpec]]
+) -> Iterator[DirectLink]:
+    for name, other in others:
+        with suppress(JobError):  # The file describes no link between them.
+            yield DirectLink(name, *_link(cluster, kind, other))
+
+
+def _link(cluster: Cluster, a: MachineSpec, b: MachineSpec) -> tuple[float, float]:
+    """Return the latency in seconds, and the bytes per second."""
+    link = cluster.link_between(a, b)
+    return link.latency_ms / 1e3, link.mbit_per_s * 1e6 / 8

@@ -1,6 +1,6 @@
 """Assigns a served model's layers to machines, based on measurements on those machines.
 
-Machines connect only to the server, so data between two stages crosses both of their links.
+Data between two stages takes their direct link, or else crosses both of their links to the server.
 """
 
 from __future__ import annotations
@@ -8,12 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import combinations
+from itertools import combinations, pairwise
 
 from coterie.capacity.serving_plan import plan_serving
 from coterie.config.cluster import Cluster, ClusterLinks, MachineSpec, PairLinkSpec, RequestStream
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
+from coterie.model_split import DirectLink
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
 from coterie.runs.log.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
@@ -28,6 +29,7 @@ class MeasuredMachine:
     layers_s: tuple[float, ...]  # for one sample; 0 for a layer that it cannot hold
     latency_s: float
     bytes_per_s: float
+    direct_links: tuple[DirectLink, ...] = ()
 
     def describe(self) -> str:
         """Describe the measurements in one line.
@@ -86,7 +88,7 @@ def plan_pipelines(
         plan = _in_stages(left, timed, num_stages) if num_stages else _best(left, timed, in_bytes)
         if plan is None:
             break
-        plans.append(plan)
+        plans.append(_with_routes(plan, left))
         left = [each for each in left if each.name not in plan.machines]
     if not plans:
         sizes = ", ".join(f"{MEMORY_FRACTION * m.free_bytes / 1e6:,.0f} on {m.name}" for m in left)
@@ -95,6 +97,12 @@ def plan_pipelines(
             f"whole layers. The available memory in MB is {sizes}."
         )
     return plans
+
+
+def _with_routes(plan: PipelinePlan, machines: Sequence[MeasuredMachine]) -> PipelinePlan:
+    linked = {(each.name, link.peer) for each in machines for link in each.direct_links}
+    direct = [f"{a} sends directly to {b}" for a, b in pairwise(plan.machines) if (a, b) in linked]
+    return replace(plan, reason="; ".join([plan.reason, *direct]))
 
 
 def _in_stages(
@@ -171,10 +179,15 @@ def _as_cluster(
 
 
 def _links(machines: Sequence[MeasuredMachine]) -> list[Link]:
-    return [
-        Link(a.name, b.name, a.latency_s + b.latency_s, 1 / (1 / a.bytes_per_s + 1 / b.bytes_per_s))
-        for a, b in combinations(machines, 2)
-    ]
+    return [_link(a, b) for a, b in combinations(machines, 2)]
+
+
+def _link(a: MeasuredMachine, b: MeasuredMachine) -> Link:
+    for link in a.direct_links:
+        if link.peer == b.name:
+            return Link(a.name, b.name, link.latency_s, link.bytes_per_s)
+    bytes_per_s = 1 / (1 / a.bytes_per_s + 1 / b.bytes_per_s)
+    return Link(a.name, b.name, a.latency_s + b.latency_s, bytes_per_s)
 
 
 def _model_s(machine: MeasuredMachine, chain: Sequence[Layer]) -> float:

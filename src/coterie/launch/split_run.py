@@ -137,7 +137,7 @@ class SplitLoop:
             await self._evaluate()
 
     async def _between_steps(self) -> None:
-        cause, is_due = await self._placement.reason_to_move(), self._run.is_checkpoint_due()
+        cause, is_due = self._placement.reason_to_move(), self._run.is_checkpoint_due()
         if cause or is_due or self._learner.is_snapshot_due:
             await self._try_snapshot()
         if is_due:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
+import secrets
 import sys
 import time
 from contextlib import closing, suppress
@@ -71,7 +72,7 @@ def run_local_agent(name: str, services: Services | None = None) -> None:
 
 
 async def _respond(name: str, start: AgentStart, worker: StageWorker) -> bool:
-    about = f"{start.offer['pool_id']} {os.getpid()}".encode()
+    about = f"{start.offer['pool_id']} {os.getpid()} {secrets.token_hex(8)}".encode()
     answerer = CallAnswerer(start.offer["address"], start.key, name, [about], start.forwarder)
     worker.watch(partial(_exit_after_hang, name))
     await answerer.run(worker.respond)

@@ -120,22 +120,23 @@ class _Members:
 
     async def close(self, kind: object, error: BaseException | None, traceback: object) -> None:
         has_crashed = isinstance(error, Exception) and not isinstance(error, CoterieError)
+        await self.pool.close()
         await self.server.close(ends_callees=not has_crashed)
         for name in list(self._checks):
             self._stop_checking(name)
 
     def _on_ready(self, name: str, about: Sequence[Any]) -> None:
-        pool_id, _, stated_pid = b"".join(about).decode(errors="replace").partition(" ")
+        pool_id, _, process = b"".join(about).decode(errors="replace").partition(" ")
         if pool_id != self.pool_id:  # Its job, code and weights may be outdated.
             self.server.ask_to_rejoin(name)
             return
         self._stop_checking(name)
-        child = _child(stated_pid) if name in self._settings.local_names else None
+        child = _child(process.partition(" ")[0]) if name in self._settings.local_names else None
         pid = child.pid if child else 0
         if pid and name in self._throttles:
             self._throttles[name].apply(pid)
         send = partial(self.server.call, name)
-        self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid))
+        self.pool.add(RemoteAgent(name, send, bool(pid), pid=pid, process=process))
         self._on_change(name, "joined", "")
 
     def _on_gone(self, name: str) -> None:
@@ -145,7 +146,7 @@ class _Members:
         if agent.is_local:
             self._check_frozen(agent, NUM_FROZEN_CHECKS)
         elif self.is_open.is_set():
-            self._on_change(name, "lost", "its connection has closed")
+            self._on_change(name, "lost", "its connection has closed or is silent")
 
     def _check_frozen(self, agent: RemoteAgent, num_left: int) -> None:
         """Count checks instead of seconds, so that a pause of this process kills no agent."""

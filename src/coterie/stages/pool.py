@@ -1,29 +1,35 @@
-"""The coordinator's view of the agents that run its replicas or stages."""
+"""The coordinator's view of the agents that run its replicas or stages.
+
+Nothing here makes a working agent wait. A newcomer becomes usable once it has been measured in the
+background, and an agent that fails is set aside for a while.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from coterie.errors import CoterieError
 from coterie.model_split import StageMachine
+from coterie.stages.concurrency import cancel, run_all
+from coterie.stages.remote_agent import RemoteAgent as RemoteAgent
+from coterie.stages.remote_agent import StageFailed as StageFailed
 from coterie.stages.reports import AgentReport, describe_machine
-from coterie.stages.wire import CREATE, Message
+from coterie.stages.routes import Routes
+from coterie.stages.wire import CREATE
 from coterie.transport.data.calls import CallLost
 from coterie.transport.fetch.files import Offers
 
 if TYPE_CHECKING:
     from coterie.stages.worker import Services, StageContext
 
-NUM_PINGS = 5
-PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # A larger probe follows if one is too quick to time.
-MIN_PROBE_S = 0.2
+FIRST_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 OnChange = Callable[[str, str, str], object]  # gets an agent's name, its state and the reason
+Result = TypeVar("Result")
 
 
 def only_losses(on_change: OnChange) -> OnChange:
@@ -31,60 +37,13 @@ def only_losses(on_change: OnChange) -> OnChange:
     return lambda name, state, reason: state == "lost" and on_change(name, state, reason)
 
 
-class StageFailed(CoterieError):
-    """A command has raised an exception on the agent `name`."""
+def retry_pause_s(last_pause_s: float, since_s: float) -> float:
+    """Return how long an agent is set aside, given its last pause and the time since that began.
 
-    def __init__(self, name: str, reason: str, is_out_of_memory: bool = False) -> None:
-        super().__init__(f"{name}: {reason}")
-        self.name, self.reason, self.is_out_of_memory = name, reason, is_out_of_memory
-
-
-@dataclass(eq=False)
-class RemoteAgent:
-    """One connection to an agent. An agent that connects again gets a new object."""
-
-    name: str
-    send: Callable[..., Awaitable[Sequence[Any]]]  # takes the arguments of `CallServer.call`
-    is_local: bool = True
-    is_lost: bool = False
-    pid: int = 0  # of a local process
-    offers: Offers = field(default_factory=Offers)  # the weights that it may fetch
-
-    async def call(self, name: str, request: Message | None = None, priority: float = 0) -> Message:
-        """Run a command. Lower priorities run first, and equal ones in the order of the calls.
-
-        Raises:
-            CallLost: If the agent is gone.
-            StageFailed: If the command has raised an exception.
-        """
-        if self.is_lost:
-            raise CallLost(self.name, was_sent=False)
-        header = json.dumps([name, priority]).encode()
-        failure, *frames = await self.send([header, *(request or Message()).frames()])
-        self._check_connected()
-        if len(failure):
-            raise StageFailed(self.name, *json.loads(bytes(failure)))
-        return Message.from_frames(frames)
-
-    def _check_connected(self) -> None:
-        if self.is_lost:
-            raise CallLost(self.name, was_sent=True)
-
-    async def measure_link(self) -> tuple[float, float]:
-        """Return the link's latency in seconds, and its bandwidth in bytes per second."""
-        round_trip_s = min([await self._ping_s(0) for _ in range(NUM_PINGS)])
-        for num_bytes in PROBE_BYTES:
-            if (seconds := await self._ping_s(num_bytes)) > round_trip_s + MIN_PROBE_S:
-                break
-        return round_trip_s / 2, 2 * num_bytes / max(seconds - round_trip_s, seconds / 100)
-
-    async def _ping_s(self, num_bytes: int) -> float:
-        import torch
-
-        request = Message(tensors={"probe": torch.zeros(num_bytes, dtype=torch.uint8)})
-        began_s = time.perf_counter()
-        await self.call("agent.ping", request)
-        return time.perf_counter() - began_s
+    >>> retry_pause_s(10.0, 12.0), retry_pause_s(400.0, 410.0), retry_pause_s(600.0, 7200.0)
+    (20.0, 600.0, 10.0)
+    """
+    return FIRST_RETRY_S if since_s > 2 * MAX_RETRY_S else min(2 * last_pause_s, MAX_RETRY_S)
 
 
 def in_process_agent(
@@ -104,36 +63,56 @@ def in_process_agent(
 
 
 class AgentPool:
-    """The connected agents. `changed` is set when one comes or goes, and its reader clears it.
+    """The connected agents. `changed` is set when a plan may be outdated, and its reader clears it.
 
-    `service` is created on each agent before it is measured, so that its imports are counted.
+    `service` is created on each agent before it is measured, so that its imports are counted. A
+    caller that needs other measurements assigns `measure_device`.
     """
 
     def __init__(self, service: str = "agent", on_change: OnChange = lambda *_: None) -> None:
         self.agents: dict[str, RemoteAgent] = {}
         self.changed = asyncio.Event()
         self.endpoint = ""  # where other machines join
+        self.routes = Routes(self.changed.set)
+        self.measure_device: Callable[[RemoteAgent], Awaitable[None]] = self._measure_device
         self._service, self._on_change = service, on_change
         self._described: dict[str, StageMachine] = {}
         self._reports: dict[str, AgentReport] = {}
-        self._unmeasured: set[str] = set()
+        self._measured: dict[str, RemoteAgent] = {}  # the last connection that was usable
+        self._new: set[RemoteAgent] = set()  # whose measurement has not begun
+        self._failures: dict[RemoteAgent, StageFailed] = {}  # of those that are set aside
+        self._pauses_s: dict[str, tuple[float, float]] = {}  # the last one's length and start
+        self._losses: dict[asyncio.Future[str], Collection[RemoteAgent]] = {}  # that are awaited
+        self._measuring: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     def add(self, agent: RemoteAgent, machine: StageMachine | None = None) -> None:
         """Add an agent. If its `machine` is given, it is not measured."""
         self.remove(agent.name)
-        self.agents[agent.name] = agent
+        self.agents[agent.name], earlier = agent, self._measured.get(agent.name)
         if machine is not None:
-            self._described[agent.name] = machine
-        elif not (agent.is_local and agent.name in self._reports):  # It restarts as it was.
-            self._unmeasured.add(agent.name)
+            self._described[agent.name], self._measured[agent.name] = machine, agent
+        elif earlier and agent.is_local:  # It restarts as it was.
+            self._measured[agent.name] = agent
+        else:
+            self._new.add(agent)
+            if earlier and agent.process and agent.process == earlier.process:
+                # It can work at once, while its links are measured again.
+                self._measured[agent.name], agent.link = agent, earlier.link
         self.changed.set()
 
     def remove(self, name: str) -> None:
         """Remove an agent, whose calls then raise `CallLost`."""
-        if (agent := self.agents.pop(name, None)) is not None:
-            agent.is_lost = True
-            self._unmeasured.discard(name)
-            self.changed.set()
+        if (agent := self.agents.pop(name, None)) is None:
+            return
+        agent.is_lost = True
+        self._new.discard(agent)
+        self._failures.pop(agent, None)
+        self.routes.forget(agent)
+        for loss, agents in self._losses.items():
+            if agent in agents and not loss.done():
+                loss.set_result(name)
+        self.changed.set()
 
     def offered_block(self, name: str, block: bytes) -> bytes:
         """Return a block of weights, or raise FetchError unless it is offered to this agent."""
@@ -146,30 +125,82 @@ class AgentPool:
             self.changed.clear()
             await self.changed.wait()
 
-    async def measure(self) -> list[StageMachine]:
-        """Describe all connected agents, and measure those that are new."""
-        while new := [self.agents[name] for name in sorted(self._unmeasured)]:
-            await self._on_each(new, lambda agent: agent.call(f"{self._service}.{CREATE}"))
-            await self._on_each(new, self._measure_device)  # together, as they may share cores
-            for agent in new:  # in turn, as they share the coordinator's link
-                await self._on_each([agent], self._measure_link)
-        names = sorted(self.agents)
-        return [self._described.get(n) or describe_machine(n, self._reports, names) for n in names]
+    def start(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run a coroutine in the background, until the pool is closed."""
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """End the work in the background."""
+        await cancel(self._tasks)
+
+    # -- measuring --------------------------------------------------------------------------------
+
+    def usable(self) -> dict[str, RemoteAgent]:
+        """Return the agents that a plan may use now, and start to measure the new ones."""
+        if self._new:
+            new, self._new = sorted(self._new, key=lambda each: each.name), set()
+            self._measuring.add(task := self.start(self._measure(new)))
+            task.add_done_callback(self._measuring.discard)
+        return {
+            name: agent
+            for name, agent in sorted(self.agents.items())
+            if self._measured.get(name) is agent and agent not in self._failures
+        }
+
+    def machines(self) -> list[StageMachine]:
+        """Describe the usable agents."""
+        usable = self.usable()
+        present = [name for name in self.agents if name in self._measured]
+        machines = []
+        for name, agent in usable.items():
+            machine = self._described.get(name) or describe_machine(name, self._reports, present)
+            if link := agent.link:
+                latency_s, bytes_per_s = link.round_trip_s / 2, link.bytes_per_s
+                machine = replace(machine, latency_s=latency_s, link_bytes_per_s=bytes_per_s)
+            direct_links = self.routes.direct_links(agent, usable.values())
+            machines.append(replace(machine, direct_links=direct_links))
+        return machines
+
+    async def measure(self) -> None:
+        """Wait until the connected agents are measured. Raise StageFailed if a local one fails."""
+        self.usable()
+        await asyncio.gather(*map(asyncio.shield, self._measuring))
+        for agent, failure in self._failures.items():
+            if agent.is_local:
+                raise failure
+
+    def shares_device(self, agent: RemoteAgent, others: Iterable[RemoteAgent]) -> bool:
+        """Return whether an agent takes its memory from the same device as one of the others."""
+        devices = {name: report.device for name, report in self._reports.items()}
+        return devices.get(agent.name, "") in (devices.get(each.name) for each in others)
+
+    async def _measure(self, agents: Sequence[RemoteAgent]) -> None:
+        """Measure agents that have arrived together. They run at once, as they may share cores."""
+        unknown = [each for each in agents if self._measured.get(each.name) is not each]
+        await self._on_each(unknown, lambda agent: agent.call(f"{self._service}.{CREATE}"))
+        await self._on_each(unknown, self.measure_device)
+        await self._on_each([each for each in agents if not each.is_local], self.routes.measure)
+        self._measured.update((each.name, each) for each in agents if self._is_well(each))
+        self.changed.set()
+
+    def _is_well(self, agent: RemoteAgent) -> bool:
+        return not agent.is_lost and agent not in self._failures
 
     async def _on_each(
         self, agents: Iterable[RemoteAgent], run: Callable[[RemoteAgent], Awaitable[object]]
     ) -> None:
-        async def run_or_remove(agent: RemoteAgent) -> None:
+        async def run_or_set_aside(agent: RemoteAgent) -> None:
             try:
                 await run(agent)
-            except (CallLost, StageFailed) as error:
-                if agent.is_local and isinstance(error, StageFailed):
-                    raise
+            except StageFailed as failure:
+                self.set_aside(failure)
+            except CallLost:
                 if not agent.is_lost:
-                    self.remove(agent.name)
-                    self._on_change(agent.name, "lost", str(error))
+                    self.set_aside(StageFailed(agent.name, "It could not be measured."))
 
-        await asyncio.gather(*(run_or_remove(agent) for agent in agents if not agent.is_lost))
+        await asyncio.gather(*map(run_or_set_aside, filter(self._is_well, agents)))
 
     async def _measure_device(self, agent: RemoteAgent) -> None:
         report = AgentReport(**(await agent.call("agent.measure")).values)
@@ -180,10 +211,76 @@ class AgentPool:
             report = replace(report, used_bytes=used_bytes, free_bytes=free_bytes)
         self._reports[agent.name] = report
 
-    async def _measure_link(self, agent: RemoteAgent) -> None:
+    # -- failures ---------------------------------------------------------------------------------
+
+    def set_aside(self, failure: StageFailed) -> None:
+        """Plan without an agent that has failed, tell it why, and try it again later."""
+        self.changed.set()
+        if (agent := self.agents.get(failure.name)) is None or agent in self._failures:
+            return
+        now_s = asyncio.get_running_loop().time()
+        last_pause_s, began_s = self._pauses_s.get(agent.name, (0.0, -math.inf))
+        pause_s = retry_pause_s(last_pause_s, now_s - began_s)
+        self._failures[agent], self._pauses_s[agent.name] = failure, (pause_s, now_s)
+        text = f"{failure.reason.rstrip('.')}. It is set aside, and tried again in {pause_s:g} s."
+        self._on_change(agent.name, "lost", text)
+        self.tell(agent, f"{agent.name} failed: {text}")
+        self.start(self._try_again(agent, pause_s))
+
+    async def _try_again(self, agent: RemoteAgent, pause_s: float) -> None:
+        await asyncio.sleep(pause_s)
+        if self._failures.pop(agent, None):
+            if self._measured.get(agent.name) is not agent:
+                self._new.add(agent)
+            self._on_change(agent.name, "returned", "it is tried again")
+            self.changed.set()
+
+    def tell(self, agent: RemoteAgent, text: str) -> None:
+        """Print a line on the terminal of a joined agent."""
         if not agent.is_local:
-            latency_s, bytes_per_s = await agent.measure_link()
-            self._reports[agent.name] = replace(
-                self._reports[agent.name], latency_s=latency_s, link_bytes_per_s=bytes_per_s
-            )
-        self._unmeasured.discard(agent.name)
+            self.send_soon(agent.call_link("tell", text=text))
+
+    def send_soon(self, call: Awaitable[object]) -> None:
+        """Make a call in the background, whose failure does not matter."""
+
+        async def run() -> None:
+            with suppress(CallLost, StageFailed):
+                await call
+
+        self.start(run())
+
+    def absent(self) -> dict[str, str]:
+        """Return a sentence for each agent that is set aside, or was usable and has been lost."""
+        lost = {name: f"{name} was lost." for name in self._measured if name not in self.agents}
+        return lost | {
+            agent.name: f"{agent.name} is set aside: {failure.reason.rstrip('.')}."
+            for agent, failure in self._failures.items()
+        }
+
+    async def prepare(
+        self, work: Mapping[RemoteAgent, Awaitable[object]], working: Collection[RemoteAgent]
+    ) -> None:
+        """Let agents prepare for a new plan, while the `working` ones carry on with the old one.
+
+        Raises:
+            CallLost: As soon as any of these agents is lost, so that its layers can be replaced.
+            StageFailed: For the agent to plan without. A working agent is spared if possible.
+        """
+        loss = asyncio.Future[str]()
+        self._losses[loss] = [*work, *working]
+        preparing = asyncio.ensure_future(run_all(work.values()))
+        try:
+            awaited: list[asyncio.Future[Any]] = [preparing, loss]
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            if loss.done():
+                raise CallLost(loss.result(), was_sent=False)
+            preparing.result()
+        except StageFailed as error:
+            new = [agent.name for agent in work if agent not in working]
+            if not new or error.name in new:
+                raise
+            reason = f"To work with it, {error.name} needs other layers. {error}"
+            raise StageFailed(new[0], reason) from None
+        finally:
+            del self._losses[loss]
+            await cancel([preparing])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from coterie.data.pretrained.model_cache import DISK_REMEDY
@@ -26,6 +28,9 @@ from coterie.transport.fetch.progress import TransferProgress, check_free_space
 
 if TYPE_CHECKING:
     from coterie.stages.pool import RemoteAgent
+
+# Each tensor is a request to the Hub. Small ones share round trips, and large ones take the memory.
+NUM_DOWNLOADS, SMALL_TENSOR_BYTES = 8, 4 << 20
 
 
 class WeightsService:
@@ -63,10 +68,16 @@ def _download(source: ModelSource, names: list[str]) -> list[str]:
     if (origin := tensors[names[0]].origin) is not None and origin.is_reachable():
         check_free_space(source.cache.folder, num_bytes, what, DISK_REMEDY)
         progress = TransferProgress(what, num_bytes)
-        with suppress(JobError):
-            for name in names:
-                tensors[name].fetch()
-                progress.add(tensors[name].info.num_bytes)
+
+        def fetch(name: str) -> int:
+            tensors[name].fetch()
+            return tensors[name].info.num_bytes
+
+        small = [name for name in names if tensors[name].info.num_bytes <= SMALL_TENSOR_BYTES]
+        large = sorted(set(names) - set(small))
+        with suppress(JobError), ThreadPoolExecutor(NUM_DOWNLOADS) as threads:
+            for fetched_bytes in chain(threads.map(fetch, small), map(fetch, large)):
+                progress.add(fetched_bytes)
     return [name for name in names if tensors[name].is_present]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -16,6 +16,15 @@ if TYPE_CHECKING:
 CREATE = "create_service"  # the command that every service has
 REPLICA = "replica"  # the service that gets forwarded HTTP requests
 FORWARDED = b""  # precedes such a request in place of a command's header
+LINK = "link."  # begins the names of the commands of `LinkService`
+
+
+class Tickets(NamedTuple):
+    """Names the outputs that a command exchanges with other agents. 0 stands for none."""
+
+    source: int  # of the output that it waits for
+    target: int  # under which its own output is kept, instead of being returned
+    oldest: int  # Earlier tickets belong to work that has ended or was abandoned.
 
 
 @dataclass(frozen=True)
@@ -31,6 +40,10 @@ class Message:
     values: dict[str, Any] = field(default_factory=dict)
     tensors: dict[str, Tensor] = field(default_factory=dict)
 
+    def after(self, previous: Message) -> Message:
+        """Complete a request with the output of the previous stage."""
+        return Message(self.values | previous.values, previous.tensors | self.tensors)
+
     def frames(self) -> list[Any]:
         """Serialise the message as a header and one frame for each tensor."""
         layout = [[name, str(each.dtype), each.shape] for name, each in self.tensors.items()]
@@ -45,6 +58,11 @@ class Message:
             for (name, dtype, shape), data in zip(layout, frames[1:], strict=True)
         }
         return cls(values, tensors)
+
+
+def without_tensors(frames: Sequence[Any]) -> list[Any]:
+    """Return the frames of a message that has only the values of this one."""
+    return Message(json.loads(bytes(frames[0]))[0]).frames()
 
 
 def _raw(tensor: Tensor) -> Any:

@@ -2,7 +2,7 @@
 
 One thread computes, while the event loop receives the next requests and sends earlier responses.
 Waiting commands run in the order of their priorities, so backward passes can go first.
-Asynchronous commands and the requests of a replica run concurrently on the event loop.
+Asynchronous commands, transfers and the requests of a replica run concurrently on the event loop.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from coterie.machine.device_failure import has_device_failed
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
-from coterie.stages.wire import CREATE, FORWARDED, REPLICA, Message
+from coterie.stages.link_service import LinkService, Peers
+from coterie.stages.wire import CREATE, FORWARDED, LINK, REPLICA, Message, Tickets, without_tensors
 
 _LOGGER = logging.getLogger("coterie.stages")
 
@@ -49,9 +50,11 @@ class StageContext:
     offer: Mapping[str, Any] = field(default_factory=dict)
     duty: DutyCycle = field(default_factory=lambda: DutyCycle(1.0))
     fetch: Callable[[str, bytes], Future[bytes]] | None = None  # `FetchClient.request`
+    peers: Peers | None = None  # the direct links of a joined stage
 
 
 Services = Mapping[str, Callable[[StageContext], object]]
+Parts = tuple[Sequence[Any], Sequence[Any]]  # the frames of a request, and of any previous output
 
 
 def command(method: Method) -> Method:
@@ -66,9 +69,8 @@ class StageWorker:
     def __init__(self, services: Services, context: StageContext) -> None:
         self._factories, self._context = services, context
         self.services: dict[str, Any] = {}
-        self._waiting: PriorityQueue[tuple[float, int, str, Sequence[Any], Future[Any]]] = (
-            PriorityQueue()
-        )
+        self._links = LinkService(context.peers)
+        self._waiting = PriorityQueue[tuple[float, int, str, Parts, Future[Any]]]()
         self._is_closed, self._has_device_failed = threading.Event(), False
         self._arrivals = itertools.count()
         self._thread = ThreadPoolExecutor(
@@ -113,25 +115,50 @@ class StageWorker:
         """Run a command. The first frame of the response describes its error, or is empty."""
         if frames[0] == FORWARDED:
             return [*await self.services[REPLICA].respond(frames[1:])]
-        name, priority = json.loads(bytes(frames[0]))
-        response: Future[Any] = Future()
-        self._waiting.put((priority, next(self._arrivals), name, frames[1:], response))
-        self._thread.submit(self._run_next)
-        if isinstance(result := await asyncio.wrap_future(response), list):
-            return result
+        name, argument, *tickets = json.loads(bytes(frames[0]))
         try:
-            return _success(await result)
+            if name.startswith(LINK):
+                return [b"", *await self._links.run(name.removeprefix(LINK), argument, frames[1:])]
+            if tickets:
+                return await self._run_in_chain(name, argument, frames[1:], Tickets(*tickets))
+            return await self._queue(name, argument, (frames[1:], ()))
         except Exception as error:
             return _failure(name, error)
 
+    async def _run_in_chain(
+        self, name: str, priority: float, frames: Sequence[Any], tickets: Tickets
+    ) -> list[Any]:
+        mailbox = self._links.mailbox
+        mailbox.drop_before(tickets.oldest)
+        previous = await mailbox.take_in_turn(name, tickets.source) if tickets.source else ()
+        failure, *output = response = await self._queue(name, priority, (frames, previous))
+        if failure or not tickets.target:
+            return response
+        mailbox.put(tickets.target, output)
+        return [failure, *without_tensors(output)]
+
+    async def _queue(self, name: str, priority: float, parts: Parts) -> list[Any]:
+        response: Future[Any] = Future()
+        self._waiting.put((priority, next(self._arrivals), name, parts, response))
+        self._thread.submit(self._run_next)
+        try:
+            result = await asyncio.wrap_future(response)
+        except asyncio.CancelledError:
+            response.add_done_callback(_close_coroutine)
+            raise
+        return result if isinstance(result, list) else _success(await result)
+
     def _run_next(self) -> None:
-        _, _, name, frames, response = self._waiting.get()
+        _, _, name, (frames, previous), response = self._waiting.get()
         if not response.set_running_or_notify_cancel():
             return
         began_s = time.perf_counter()
         self._watchdog.begin(1)
         try:
-            result = self._run(name, Message.from_frames(frames))
+            request = Message.from_frames(frames)
+            if previous:
+                request = request.after(Message.from_frames(previous))
+            result = self._run(name, request)
             if not inspect.iscoroutine(result):
                 result = _success(result)
         except BaseException as error:  # The coordinator would otherwise wait forever.
@@ -155,6 +182,11 @@ class StageWorker:
                 "Coterie on all machines."
             )
         return method(request)
+
+
+def _close_coroutine(response: Future[Any]) -> None:
+    if not response.cancelled() and inspect.iscoroutine(result := response.result()):
+        result.close()
 
 
 def _success(response: Message | None) -> list[Any]:

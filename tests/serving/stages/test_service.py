@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -31,9 +32,8 @@ class Machines:
         self.workers, self.changes, self.faults = {}, [], {}
         self.turn = asyncio.Lock()
         settings = StageSettings(self.outline, num_stages, can_grow)
-        self.keeper = PipelineKeeper(
-            AgentPool(), settings, self.weights(), lambda *c: self.changes.append(c)
-        )
+        agents = AgentPool(on_change=lambda *change: self.changes.append(change))
+        self.keeper = PipelineKeeper(agents, settings, self.weights(), lambda *_: None)
 
     def weights(self):
         return MappedWeights.open(self.source, "best", self.outline.model.module)
@@ -50,11 +50,13 @@ class Machines:
         return self.workers[name]
 
     async def call(self, name, respond, frames):
-        fault = self.faults.pop((name, json.loads(frames[0])[0].removeprefix("predict.")), None)
+        command = json.loads(frames[0])[0].removeprefix("predict.")
+        fault = self.faults.pop((name, command), None)
         if fault == "dies":
             self.keeper.agents.remove(name)
             raise CallLost(name, was_sent=True)
-        async with self.turn:  # torch traces in one thread of a process at a time
+        # torch traces in one thread of a process at a time.
+        async with self.turn if command in ("measure", "load") else nullcontext():
             return [json.dumps([fault]).encode()] if fault else await respond(frames)
 
     async def pipelines(self, num):

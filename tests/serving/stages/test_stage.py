@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
-from coterie.serving.stages.pipeline import StagedModel, stage_calls
+from coterie.serving.stages.pipeline import StagedModel, Stages
 from coterie.serving.stages.service import load_stage, send_layers
 from coterie.serving.stages.stage import PredictionStage, write_order
 from coterie.stages.pool import in_process_agent
@@ -92,7 +92,7 @@ async def answer_in_stages(source, outline, workers, inputs):
         assert [seconds > 0 for seconds in layers_s] == [True] * len(names)
         await send_layers(outline, weights, stage, layers)
         await load_stage(stage, outline, names[1:2], index)
-    model = StagedModel(outline.model, stage_calls(stages), asyncio.get_running_loop())
+    model = StagedModel(outline.model, Stages(stages, None), asyncio.get_running_loop())
     return await asyncio.to_thread(model.predict, inputs)
 
 

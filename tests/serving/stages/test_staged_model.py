@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import torch
@@ -11,14 +12,14 @@ import torch
 from coterie.data.arrays import TensorSpec
 from coterie.serving.inputs.preprocessing import Preprocessing
 from coterie.serving.models.torch_model import TorchModel
-from coterie.serving.stages.pipeline import StagedModel
+from coterie.serving.stages.pipeline import StagedModel, Stages
 from coterie.stages.wire import Message
 
 
 def test_parts_follow_one_another_and_come_back_in_order():
     num_open, most_open = 0, 0
 
-    async def double(request):
+    async def double(name, request, tickets):
         nonlocal num_open, most_open
         num_open += 1
         most_open = max(most_open, num_open)
@@ -33,7 +34,9 @@ def test_parts_follow_one_another_and_come_back_in_order():
     preprocessing = Preprocessing((), lambda inputs: torch.from_numpy(inputs["input"]))
     outputs = (TensorSpec("output", "FP32", (-1, 1)),)
     outline = TorchModel("x", "1", torch.nn.Identity(), None, preprocessing, outputs)
-    model = StagedModel(outline, (double, double), loop)
+    model = StagedModel(
+        outline, Stages([SimpleNamespace(call=double, is_local=True)] * 2, None), loop
+    )
     answered = model.predict({"input": np.array([[9.0], [5.0], [1.0]], np.float32)})
     loop.call_soon_threadsafe(loop.stop)
     thread.join()

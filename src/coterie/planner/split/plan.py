@@ -7,6 +7,7 @@ import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 
@@ -26,7 +27,6 @@ from coterie.planner.split.memory import (
     PROCESS_BYTES,
     SAFETY_FACTOR,
     VALUE_BYTES,
-    Matrix,
     Shards,
     Work,
     computed_bits,
@@ -37,13 +37,20 @@ from coterie.planner.split.reasons import (
     describe_shortage,
     explain_split,
 )
+from coterie.planner.split.routes import (
+    Transfer,
+    busiest_link_s,
+    direct_pairs,
+    relayed_bytes,
+    to_coordinator_s,
+    transfers,
+)
 from coterie.planner.split.stage_costs import StageCosts, best_shards
 
 Layout = tuple[tuple[StageMachine, ...], ...]  # the machines of each pipeline
 
 MAX_MACHINES = 32  # in one plan
 MICRO_TOKENS = (64, 128, 256, 512, 2048)
-CALL_S = 0.0005  # of a request and its response, without a link
 MIN_GAIN_PER_AGENT = 1.02
 MIN_GAIN_OF_CHANGE = 1.15  # Moving a cut costs the time to load weights.
 SHORTAGE_STEP_BYTES = 10**7
@@ -71,7 +78,8 @@ def plan_split(
     """Return the fastest plan that fits into the machines' memory, with its reasons.
 
     `num_stages` is lowered to the number of machines, so that a run survives the loss of one. The
-    `previous` plan is returned itself if it still fits and no other is clearly faster.
+    `previous` plan is returned itself if it still fits and no other is clearly faster. If its
+    routes have changed, it gets new predictions and reasons.
 
     Raises:
         NotEnoughMemory: If no plan fits.
@@ -90,16 +98,24 @@ def plan_split(
         fits = all(
             stage.peak_bytes <= memory_bytes.get(stage.agent, 0) for stage in previous.stages
         )
-        if (
-            fits
-            and obeys_limits(previous, work)
-            and best.tokens_per_s < MIN_GAIN_OF_CHANGE * previous.tokens_per_s
-        ):
-            return previous
+        present = next((plan for plan in plans if _has_same_stages(plan, previous)), previous)
+        is_valid = fits and obeys_limits(previous, work)
+        if is_valid and best.tokens_per_s < MIN_GAIN_OF_CHANGE * present.tokens_per_s:
+            if _routes_of(present) == _routes_of(previous):
+                return previous
+            best = present
     whole_bytes = search.whole_bytes(max(machines, key=lambda each: each.memory_bytes))
     reasons = explain_split(best, plans, whole_bytes, machines, num_requested)
     limits = describe_groups(size) if len(machines) > 1 else ()
     return replace(best, reasons=(*reasons, *describe_packed(size), *limits))
+
+
+def _has_same_stages(plan: SplitPlan, other: SplitPlan) -> bool:
+    return (plan.pipelines, plan.micro_tokens) == (other.pipelines, other.micro_tokens)
+
+
+def _routes_of(plan: SplitPlan) -> object:
+    return plan.direct_pairs, plan.is_link_bound
 
 
 def _check_num_stages(size: ModelSize, num_stages: int | None) -> None:
@@ -284,13 +300,13 @@ class _Search:
         self, plan: SplitPlan, work: Training, layout: Layout, seconds: list[list[float]]
     ) -> SplitPlan:
         """Predict a step as one trip through the stages and a period per later micro-batch."""
-        # For each micro-batch, a stage sends an activation and a gradient, and receives the same.
-        sent_bytes_N = 2 * plan.micro_tokens * self._token_bytes(plan)
-        link_s = _transfer_s(layout, sent_bytes_N)
+        rows = self._transfers(plan, layout, plan.micro_tokens)
+        link_s = busiest_link_s(chain(*rows))
         periods_s = [max(*row, link_s) for row in seconds]
         trips_s = [
-            sum(row_s) + 2 * _trip_s(row, sent_bytes_N / 2)
-            for row, row_s in zip(layout, seconds, strict=True)
+            # A chain of direct transfers still begins and ends at the coordinator.
+            sum(row_s) + 2 * _trip_s(row) + (2 * row[0].sender.latency_s if row[0].link else 0.0)
+            for row, row_s in zip(rows, seconds, strict=True)
         ]
         num_micro = max(len(layout), math.ceil(work.step_tokens / plan.micro_tokens))
         counts = np.ones(len(layout))
@@ -300,15 +316,15 @@ class _Search:
         if len(layout) > 1:
             field = "params" if work.trains_all else "adapter_params"
             gradient_bytes = VALUE_BYTES * Shards(self._size, True).total(field)[0, -1]
-            step_s += 2 * _transfer_s(
-                layout, np.full(len(layout[0]), gradient_bytes / len(layout[0]))
-            )
+            sent_bytes = float(gradient_bytes) / len(layout[0])
+            step_s += 2 * to_coordinator_s((each, sent_bytes) for each in chain(*layout))
         slowest_s = max(map(max, seconds))
         return replace(
             plan,
             shares=tuple((counts / num_micro).tolist()),
             tokens_per_s=work.step_tokens / step_s,
-            break_even_bytes_per_s=len(layout) * float(sent_bytes_N.sum()) / slowest_s,
+            break_even_bytes_per_s=relayed_bytes(chain(*rows)) / slowest_s,
+            direct_pairs=direct_pairs(rows),
             is_link_bound=link_s > slowest_s,
         )
 
@@ -316,47 +332,27 @@ class _Search:
         self, plan: SplitPlan, work: Generation, layout: Layout, seconds: list[list[float]]
     ) -> SplitPlan:
         """Predict the speed with one client for each pipeline, and give spare memory to caches."""
-        token_bytes_N = self._token_bytes(plan)
-        trips_s = [_trip_s(row, token_bytes_N) for row in layout]
+        rows = self._transfers(plan, layout, 1)
+        trips_s = list(map(_trip_s, rows))
         rates = [1 / (sum(row) + trip_s) for row, trip_s in zip(seconds, trips_s, strict=True)]
         memory_bytes = {each.name: each.memory_bytes for row in layout for each in row}
         return replace(
             with_caches(plan, self._size, work, memory_bytes),
             shares=tuple(rate / sum(rates) for rate in rates),
             tokens_per_s=sum(rates),
-            break_even_bytes_per_s=2 * float(token_bytes_N.sum()) / sum(seconds[0]),
+            break_even_bytes_per_s=relayed_bytes(rows[0]) / sum(seconds[0]),
+            direct_pairs=direct_pairs(rows),
             is_link_bound=trips_s[0] > sum(seconds[0]),
         )
 
-    def _token_bytes(self, plan: SplitPlan) -> Matrix:
-        """Return the mean of what each stage (N) receives and sends for a token."""
-        if len(stages := plan.pipelines[0]) == 1:
-            return np.zeros(1)
-        received_N = np.array([self._cuts[stage.shard.start] for stage in stages], dtype=float)
-        # The last stage sends the embeddings, which the first one receives.
-        return np.asarray(VALUE_BYTES * (received_N + np.roll(received_N, -1)) / 2)
+    def _transfers(self, plan: SplitPlan, layout: Layout, num_tokens: int) -> list[list[Transfer]]:
+        """Return the transfers of some tokens in each pipeline."""
+        stages = plan.pipelines[0]
+        token_bytes = VALUE_BYTES if len(stages) > 1 else 0
+        sizes = [num_tokens * token_bytes * self._cuts[stage.shard.start] for stage in stages]
+        # A server forms its next batch from the embeddings, so it always receives them.
+        return [transfers(row, sizes, isinstance(self._work, Generation)) for row in layout]
 
 
-def _trip_s(machines: Sequence[StageMachine], num_bytes_N: Matrix) -> float:
-    """Return the time in which a tensor travels from the coordinator to each stage and back."""
-    pairs = zip(machines, map(float, num_bytes_N), strict=True)
-    return sum(
-        CALL_S + 2 * (m.latency_s + num_bytes / m.link_bytes_per_s) for m, num_bytes in pairs
-    )
-
-
-def _transfer_s(layout: Layout, num_bytes_N: Matrix) -> float:
-    """Return the time in which every remote machine sends its stage's bytes to the coordinator.
-
-    The coordinator's own link is assumed to be as fast as the best link that was measured.
-    """
-    links = [
-        (float(num_bytes), machine.link_bytes_per_s)
-        for row in layout
-        for machine, num_bytes in zip(row, num_bytes_N, strict=True)
-        if machine.link_bytes_per_s < math.inf
-    ]
-    if not links:
-        return 0.0
-    shared_s = sum(num_bytes for num_bytes, _ in links) / max(rate for _, rate in links)
-    return max(shared_s, *(num_bytes / rate for num_bytes, rate in links))
+def _trip_s(row: Sequence[Transfer]) -> float:
+    return sum(each.seconds for each in row)

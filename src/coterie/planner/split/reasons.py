@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 from coterie.errors import format_size
 from coterie.model_split import ModelSize, PlannedStage, SplitPlan, StageMachine, Training
@@ -41,11 +43,28 @@ def explain_split(
     reasons += [_describe_stage(stage, unused.pop(stage.agent)) for stage in best.stages]
     if unused:
         reasons.append(f"Adding {', '.join(unused):.200} would not make it faster.")
+    reasons += _describe_routes(best, machines)
     if mbit_per_s := best.break_even_bytes_per_s * 8 / 1e6:
         reasons.append(
             f"The coordinator's link becomes the bottleneck below {_number(mbit_per_s)} Mbit/s."
         )
     return tuple(reasons)
+
+
+def _describe_routes(plan: SplitPlan, machines: Sequence[StageMachine]) -> Iterator[str]:
+    remote = {each.name for each in machines if each.link_bytes_per_s < math.inf}
+    direct = set(map(frozenset, plan.direct_pairs))
+    pairs = [pair for row in plan.pipelines for pair in pairwise(each.agent for each in row)]
+    relayed = [pair for pair in pairs if {*pair} <= remote and frozenset(pair) not in direct]
+    if direct and not relayed:
+        yield "Stages on other machines send to each other directly."
+    elif relayed:
+        names = ", and between ".join(f"{a} and {b}" for a, b in relayed[:MAX_SHOWN_GROUPS])
+        more = f", and for {len(relayed) - MAX_SHOWN_GROUPS} more pairs"
+        yield (
+            f"There is no direct link between {names}{more * (len(relayed) > MAX_SHOWN_GROUPS)}, "
+            "so the coordinator relays their tensors."
+        )
 
 
 def describe_groups(size: ModelSize) -> tuple[str, ...]:

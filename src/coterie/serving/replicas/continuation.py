@@ -15,11 +15,10 @@ import orjson
 
 from coterie.serving.http.events import PROGRESS, Emit
 from coterie.serving.http.response import Refusal
-from coterie.serving.replicas.pool import MAX_LOST, ReplicaLoad, ReplicaPool
+from coterie.serving.replicas.pool import MAX_LOST, MAX_PAUSE_S, ReplicaLoad, ReplicaPool
 from coterie.serving.replicas.wire import Frames, Request, status_of
 from coterie.transport.data.calls import CallLost
 
-MAX_PAUSE_S = 120.0  # A response that has begun waits this long, so that a replica can restart.
 RETRY_S = 0.5
 MAX_CHATS, MAX_PARSED_BYTES = 4096, 1 << 20
 
@@ -72,9 +71,9 @@ class Continuation:
         routing = self.pool.token_routing
         if cached not in avoid and routing.is_nearly_fastest(cached):
             return cached
-        return await self.pool.choose(
-            routing, avoid, self._remaining_s() if self._records else None
-        )
+        if self._records:
+            return await self.pool.choose(routing, avoid, self._remaining_s())
+        return await self.pool.choose(routing, avoid, MAX_PAUSE_S if self._lost else None)
 
     def _remember(self, chat: int, name: str) -> None:
         replicas = self.pool.chat_replicas

@@ -57,6 +57,7 @@ class ReplicaKeeper:
         self.first_model: asyncio.Future[dict[str, Any]] = asyncio.Future()
         self._agents, self._on_change, self._invitation = agents, on_change, invitation
         self._ready: dict[str, RemoteAgent] = {}
+        self._doubted: set[RemoteAgent] = set()  # have not responded since another one was lost
 
     async def keep(self) -> None:
         """Follow the agents until this task is cancelled."""
@@ -76,12 +77,22 @@ class ReplicaKeeper:
     async def _call(self, name: str, request: Frames, *on_part: object) -> Frames:
         agent = self._ready[name]
         try:
+            if agent in self._doubted:
+                await self._confirm(agent)
             if agent.is_lost:
                 raise CallLost(name, was_sent=False)
             return await agent.send([FORWARDED, *request], *on_part)
         finally:
             if agent.is_lost:  # The retry chooses a replica before `keep` runs again.
                 self._leave(agent)
+
+    async def _confirm(self, agent: RemoteAgent) -> None:
+        """Keep requests from a replica that the same outage has cut off, as they get few tries."""
+        try:
+            await agent.call_link("echo")
+        except CallLost:
+            raise CallLost(agent.name, was_sent=False) from None
+        self._doubted.discard(agent)
 
     async def _follow(self, agent: RemoteAgent) -> None:
         pause_s, version = CHECK_S, ""
@@ -93,10 +104,12 @@ class ReplicaKeeper:
                 if agent.is_lost:
                     return
                 pause_s = min(2 * pause_s, MAX_CHECK_S)
-                _LOGGER.warning(
-                    "%s could not load the weights (%s). The server tries again in %.0f s.",
-                    *(agent.name, quoted(error), pause_s),
+                text = (
+                    f"{agent.name} could not load the weights ({quoted(error)}). The server tries "
+                    f"again in {pause_s:.0f} s."
                 )
+                _LOGGER.warning("%s", text)
+                self._agents.tell(agent, text)
             if version and not agent.is_lost and agent.name not in self._ready:
                 self._ready[agent.name] = agent
                 self.pool.join(agent.name)
@@ -121,6 +134,7 @@ class ReplicaKeeper:
         if self._ready.get(agent.name) is agent:
             del self._ready[agent.name]
             self.pool.leave(agent.name)
+            self._doubted = {each for each in self._ready.values() if not each.is_local}
 
 
 async def send_weights(source: Source, step: str, agent: RemoteAgent) -> str:

@@ -32,6 +32,7 @@ FIRST_PATIENCE, MAX_PATIENCE = 4, 100
 MAX_ROOM_SLOWDOWN = 1.5  # A replica has spare capacity up to this slowdown.
 MAX_CACHE_SLOWDOWN = 2.0  # A chat stays with the replica that has its KV cache up to this factor.
 MAX_LOST = 2  # The request itself may be what crashes the replicas, so retries are limited.
+MAX_PAUSE_S = 120.0  # A request whose replica was lost waits this long for one to return.
 
 
 @dataclass
@@ -223,7 +224,7 @@ class ReplicaPool:
         """
         lost: list[str] = []
         while len(lost) < MAX_LOST:
-            name = await self.choose(self.routing, lost)
+            name = await self.choose(self.routing, lost, MAX_PAUSE_S if lost else None)
             load, has_response = self.routing.loads[name], False
             load.begin(time.monotonic())
             try:

@@ -75,18 +75,20 @@ class GenerationKeeper(Keeper):
         self.agents.changed.set()
 
     async def follow(self) -> None:
-        measured, agents = await self.agents.measure(), self.usable_agents()
-        machines = [each for each in measured if each.name in agents]
+        agents, machines = self.agents.usable(), self.agents.machines()
         try:
             plan = await asyncio.to_thread(self._plan, machines)
         except NotEnoughMemory as error:
             self._report_outage(error)
             return
         self._engine.outage = ""
-        await self._start(plan, agents, self._served)
-        if (newest := self._newest) is not self._served and await self._drain():
+        await self._provide(plan, agents, self._served)
+        await self._load_plan(plan, agents, self._served)
+        if (newest := self._newest) is not self._served:
             try:
-                await self._start(plan, agents, newest)
+                await self._provide(plan, agents, newest)
+                if await self._drain():
+                    await self._load_plan(plan, agents, newest)
             except StageFailed as error:
                 _LOGGER.warning(
                     "Loading newer weights failed (%s). Serving continues with step %s.",
@@ -120,9 +122,10 @@ class GenerationKeeper(Keeper):
     def _report_outage(self, error: JobError) -> None:
         if not self._settings.can_grow and not self.has_begun.is_set():
             raise error
-        if self._engine.outage != str(error):
-            _LOGGER.warning("%s Waiting for an agent.", error)
-        self._engine.outage = str(error)
+        text = " ".join([*self.agents.absent().values(), str(error)])
+        if self._engine.outage != text:
+            _LOGGER.warning("%s Waiting for an agent.", text)
+        self._engine.outage = text
         self.on_state()
 
     async def _drain(self) -> bool:
@@ -134,7 +137,19 @@ class GenerationKeeper(Keeper):
                 return True
         return False
 
-    async def _start(
+    async def _provide(
+        self, plan: SplitPlan, agents: dict[str, RemoteAgent], weights: GenerationWeights
+    ) -> None:
+        """Send the weights that a plan needs, while the present pipelines keep computing."""
+        working = [a for each in self._engine.pipelines if each.is_usable for a in each.agents]
+        work = {
+            agents[stage.agent]: weights.provide(agents[stage.agent], stage)
+            for stage in plan.stages
+            if self._held.get(agents[stage.agent]) != (weights, stage.shard)
+        }
+        await self.agents.prepare(work, working)
+
+    async def _load_plan(
         self, plan: SplitPlan, agents: dict[str, RemoteAgent], weights: GenerationWeights
     ) -> None:
         """Load the shards that have changed. Pipelines that stay the same keep computing."""
@@ -177,7 +192,9 @@ class GenerationKeeper(Keeper):
             CacheBudget(layout, max(planned_bytes[name], layout.num_bytes(plan.cache_tokens)))
             for name, layout in ((agent.name, self._layouts[agent.name]) for agent in agents)
         )
-        return GenerationPipeline(agents, self._cores, plan.cache_tokens, BATCH_TOKENS, budgets)
+        return GenerationPipeline(
+            agents, self.agents.routes, self._cores, plan.cache_tokens, BATCH_TOKENS, budgets
+        )
 
     async def _load(
         self, agent: RemoteAgent, stage: PlannedStage, weights: GenerationWeights
@@ -191,5 +208,5 @@ class GenerationKeeper(Keeper):
 
     async def _unload(self, agent: RemoteAgent) -> None:
         del self._held[agent]
-        with suppress(CallLost):
+        with suppress(CallLost, StageFailed):
             await agent.call("generate.unload")

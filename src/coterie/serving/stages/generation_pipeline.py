@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -14,14 +16,18 @@ from torch import Tensor
 from coterie.llm.generation.cache_layout import CacheBudget
 from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Release
+from coterie.stages.chain import Hop, run_chain
 from coterie.stages.generation.wire import Json, read_sampled, write_batch
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.wire import Message
+from coterie.stages.routes import Routes
+from coterie.stages.wire import Message, Tickets
 from coterie.transport.data.calls import CallLost
 
 URGENT = -1  # The first stage would be idle while an embedding waits behind whole batches.
 
 Results = list[list[Sampled | GenerationError]]  # for each of the `logit_rows` of each chunk
+
+_PIPELINE_NUMBERS = itertools.count()
 
 
 class Pass(NamedTuple):
@@ -52,6 +58,7 @@ class GenerationPipeline:
     """Agents that have loaded their shards. It is created in the event loop that calls them."""
 
     agents: Sequence[RemoteAgent]
+    routes: Routes
     cores: LocalCores
     cache_tokens: int
     batch_tokens: int
@@ -60,7 +67,7 @@ class GenerationPipeline:
     is_closed: bool = False  # set before any of its agents loads another shard
 
     def __post_init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._number = asyncio.get_running_loop(), next(_PIPELINE_NUMBERS)
         self._entrance = asyncio.Lock()  # No batch may overtake one that awaits its embeddings.
         # The last stage returns the embedding of each token that it samples, which saves a call.
         self._embedded: dict[int, tuple[Chunk, Tensor]] = {}
@@ -81,12 +88,11 @@ class GenerationPipeline:
     async def _run(self, work: Pass) -> Results:
         async with self._entrance:
             tensors = {"hidden": await self._embed(work.batch)}
-        values = {"number": work.number, **write_batch(work.batch)}
-        for agent in self.agents[:-1]:
-            tensors = (await self._forward(agent, values, tensors)).tensors
-        response = await self._forward(
-            self.agents[-1], {**values, "samplings": work.samplings}, tensors
-        )
+        values = {"pipeline": self._number, "number": work.number, **write_batch(work.batch)}
+        hops = [Hop(agent, partial(self._forward, agent, values)) for agent in self.agents[:-1]]
+        last, values = self.agents[-1], {**values, "samplings": work.samplings}
+        hops.append(Hop(last, partial(self._forward, last, values)))
+        response = (await run_chain(self.routes, hops, Message(tensors=tensors)))[-1]
         sampled = map(read_sampled, response.values["sampled"])
         results = [[next(sampled) for _ in chunk.logit_rows] for chunk in work.batch.chunks]
         self._keep_embeddings(work, results, response)
@@ -119,20 +125,25 @@ class GenerationPipeline:
                 self._embedded[chunk.id] = following, response.tensors["hidden"][:, row : row + 1]
 
     async def _forward(
-        self, agent: RemoteAgent, values: Json, tensors: dict[str, Tensor]
+        self, agent: RemoteAgent, values: Json, previous: Message, tickets: Tickets | None
     ) -> Message:
         if not agent.is_local:
-            return await self._call(agent, "forward", Message(values, tensors))
+            return await self._call(agent, "forward", Message(values, previous.tensors), 0, tickets)
         self.cores.busy.append(agent.name)
         try:
-            request = Message({**values, "num_threads": self.cores.num_threads}, tensors)
+            request = Message({**values, "num_threads": self.cores.num_threads}, previous.tensors)
             return await self._call(agent, "forward", request)
         finally:
             self.cores.busy.remove(agent.name)
 
     async def _call(
-        self, agent: RemoteAgent, name: str, request: Message, priority: int = 0
+        self,
+        agent: RemoteAgent,
+        name: str,
+        request: Message,
+        priority: int = 0,
+        tickets: Tickets | None = None,
     ) -> Message:
         if not self.is_usable:
             raise CallLost(agent.name, was_sent=False)
-        return await agent.call(f"generate.{name}", request, priority=priority)
+        return await agent.call(f"generate.{name}", request, priority, tickets)

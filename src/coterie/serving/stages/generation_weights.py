@@ -128,10 +128,13 @@ class GenerationWeights:
         largest = max(wide, key=lambda each: each.num_bytes)
         return replace(size, stored_bits=8 * largest.dtype.itemsize)
 
-    async def load(self, agent: RemoteAgent, stage: PlannedStage) -> tuple[CacheLayout, str]:
-        """Make an agent hold a shard, and return its cache layout and any reason why it is slow."""
+    async def provide(self, agent: RemoteAgent, stage: PlannedStage) -> None:
+        """Send an agent the weights of a shard, while it keeps computing with its present one."""
         names = stored_names(self.model, stage.shard, list(self.stored.index))
         await provide_weights(agent, self.model, names)
+
+    async def load(self, agent: RemoteAgent, stage: PlannedStage) -> tuple[CacheLayout, str]:
+        """Load a provided shard, and return its cache layout and any reason why it is slow."""
         values = {"source": self.model.to_json(), "shard": asdict(stage.shard), "bits": stage.bits}
         lora = self.lora and self.lora.model_dump(mode="json")
         loaded = await agent.call("generate.load", Message({**values, "lora": lora}))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -17,11 +17,28 @@ from coterie.serving.models.torch_model import TorchModel, as_array
 from coterie.serving.replicas.replica import respond
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
+from coterie.stages.chain import Hop, run_chain
 from coterie.stages.pool import RemoteAgent, StageFailed
-from coterie.stages.wire import Message
+from coterie.stages.routes import Routes
+from coterie.stages.wire import Message, Tickets
 from coterie.transport.data.calls import CallLost
 
-StageCall = Callable[[Message], Awaitable[Message]]
+
+@dataclass(frozen=True)
+class Stages:
+    """Agents that have loaded consecutive layers, and the routes between them."""
+
+    agents: Sequence[RemoteAgent]
+    routes: Routes
+
+    async def run(self, inputs: Message) -> Message:
+        """Pass inputs through all layers."""
+        hops = [Hop(agent, partial(_run_layers, agent)) for agent in self.agents]
+        return (await run_chain(self.routes, hops, inputs))[-1]
+
+
+async def _run_layers(agent: RemoteAgent, inputs: Message, tickets: Tickets | None) -> Message:
+    return await agent.call("predict.run", inputs, tickets=tickets)
 
 
 class StagedModel:
@@ -31,7 +48,7 @@ class StagedModel:
     """
 
     def __init__(
-        self, outline: TorchModel, stages: Sequence[StageCall], loop: asyncio.AbstractEventLoop
+        self, outline: TorchModel, stages: Stages, loop: asyncio.AbstractEventLoop
     ) -> None:
         self.outline, self.stages, self.loop = outline, stages, loop
         self.name, self.version, self.batching = outline.name, outline.version, outline.batching
@@ -41,7 +58,9 @@ class StagedModel:
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Split a batch into micro-batches, so that the stages compute in parallel."""
         data = self.outline.preprocessing.prepare(inputs)
-        parts = data.tensor_split(1 if self.batching.obstacle else min(len(self.stages), len(data)))
+        parts = data.tensor_split(
+            1 if self.batching.obstacle else min(len(self.stages.agents), len(data))
+        )
         future = asyncio.run_coroutine_threadsafe(self._run_parts(parts), self.loop)
         results = []
         for part, response in zip(parts, future.result(), strict=True):
@@ -56,23 +75,16 @@ class StagedModel:
 
     async def _run_stages(self, message: Message) -> Message:
         try:
-            for call in self.stages:
-                message = await call(message)
+            return await self.stages.run(message)
         except StageFailed as error:  # A `CoterieError` would be reported as the client's mistake.
             raise RuntimeError(f"{error.reason} on {error.name}") from None
-        return message
 
 
-def stage_calls(stages: Sequence[RemoteAgent]) -> list[StageCall]:
-    """Return a function for each agent that computes its layers."""
-    return [partial(stage.call, "predict.run") for stage in stages]
-
-
-async def with_batching(outline: TorchModel, stages: Sequence[RemoteAgent]) -> TorchModel:
+async def with_batching(outline: TorchModel, stages: Stages) -> TorchModel:
     """Test on the loaded stages whether requests can share batches, and record the result."""
-    calls, loop = stage_calls(stages), asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
     batching = await asyncio.to_thread(
-        model_batching, outline, lambda model: StagedModel(model, calls, loop)
+        model_batching, outline, lambda model: StagedModel(model, stages, loop)
     )
     return replace(outline, batching=batching)
 
@@ -83,13 +95,12 @@ class Pipeline:
     def __init__(
         self,
         outline: TorchModel,
-        stages: Sequence[RemoteAgent],
+        stages: Stages,
         limits: Limits,
         on_hang: Callable[[bool], object] = lambda is_hung: None,
     ) -> None:
-        self.version, self.stages = outline.version, tuple(stages)
-        calls, loop = stage_calls(stages), asyncio.get_running_loop()
-        self._app = ServingApp(StagedModel(outline, calls, loop), limits)
+        self.version, self.stages = outline.version, tuple(stages.agents)
+        self._app = ServingApp(StagedModel(outline, stages, asyncio.get_running_loop()), limits)
         self._app.on_hang = on_hang
         self._num_open, self._has_responded = 0, asyncio.Event()
 

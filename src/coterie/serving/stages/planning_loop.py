@@ -9,11 +9,9 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.stages.pool import AgentPool, OnChange, RemoteAgent, StageFailed
+from coterie.stages.pool import AgentPool, OnChange, StageFailed
 from coterie.transport.control.port_forwarder import cancel_all
 from coterie.transport.data.calls import CallLost
-
-RETRY_S = 30.0
 
 
 class Keeper(ABC):
@@ -22,15 +20,10 @@ class Keeper(ABC):
     def __init__(self, agents: AgentPool, on_change: OnChange) -> None:
         self.agents, self.on_change = agents, on_change
         self.has_begun = asyncio.Event()  # set once it serves or waits for other machines
-        self._failed: set[RemoteAgent] = set()
 
     @abstractmethod
     async def follow(self) -> None:
         """Make a plan for the usable agents, and start its pipelines."""
-
-    def usable_agents(self) -> dict[str, RemoteAgent]:
-        """Return the connected agents that have not failed."""
-        return {name: each for name, each in self.agents.agents.items() if each not in self._failed}
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Task[None]]:
@@ -51,6 +44,8 @@ class Keeper(ABC):
         while await self.agents.changed.wait():
             self.agents.changed.clear()
             try:
+                if not self.has_begun.is_set():
+                    await self.agents.measure()
                 await self.follow()
             except CallLost:
                 continue  # The loss triggers another plan.
@@ -58,24 +53,9 @@ class Keeper(ABC):
                 agent = self.agents.agents.get(error.name)
                 if not self.has_begun.is_set() and (agent is None or agent.is_local):
                     raise JobError(f"A stage failed to load on {error}") from None
-                self._set_aside(agent, error.reason)
+                self.agents.set_aside(error)
             else:
                 self.has_begun.set()
-
-    def _set_aside(self, agent: RemoteAgent | None, reason: str) -> None:
-        """Plan without a failed agent. A local one is tried again later."""
-        self.agents.changed.set()
-        if agent is None:
-            return
-        self._failed.add(agent)
-        if agent.is_local:
-            asyncio.get_running_loop().call_later(RETRY_S, self._try_again, agent)
-        until = f"for {RETRY_S:g} s" if agent.is_local else "until it joins again"
-        self.on_change(agent.name, "lost", f"{reason.rstrip('.')}; it is not used {until}")
-
-    def _try_again(self, agent: RemoteAgent) -> None:
-        self._failed.discard(agent)
-        self.agents.changed.set()
 
 
 async def together(calls: Iterable[Awaitable[None]]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -16,7 +16,7 @@ from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.stages.outline import MappedWeights, Outline
-from coterie.serving.stages.pipeline import Pipeline, with_batching
+from coterie.serving.stages.pipeline import Pipeline, Stages, with_batching
 from coterie.serving.stages.planning_loop import Keeper, together
 from coterie.serving.stages.stage import write_order
 from coterie.stages.open_pool import PoolSettings, open_pool
@@ -27,6 +27,7 @@ from coterie.transport.data.calls import CallLost
 _LOGGER = logging.getLogger("coterie.serving")
 
 RESTART_S = 60.0  # how long requests wait for a lost stage's layers to be reloaded
+LOOPBACK_LINK = 0.0002, 1e9  # the latency in seconds, and the bytes per second
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,10 @@ class PipelineKeeper(Keeper):
         super().__init__(agents, on_change)
         self.pool = ReplicaPool(self._call, 0.0)
         self._settings, self._weights = settings, weights
-        self._measured: dict[str, tuple[RemoteAgent, MeasuredMachine]] = {}
+        agents.measure_device = self._measure
+        self._measured: dict[str, MeasuredMachine] = {}  # without their links
+        self._described: set[RemoteAgent] = set()
+        self._own_cores = asyncio.Lock()  # Local agents are timed in turn.
         self._own_devices: dict[str, str] = {}
         self._running: dict[str, tuple[PipelinePlan, Pipeline]] = {}
         self._lack = ""  # the last reported reason why no pipeline is possible
@@ -67,10 +71,8 @@ class PipelineKeeper(Keeper):
 
     async def follow(self) -> None:
         self._stop_routing_to_lost()
-        stages = self.usable_agents()
-        # They are measured one at a time, because they may share cores and links.
-        machines = [await self._measure(stage) for stage in stages.values()]
-        plans = await self._plan([self._share_memory(each) for each in machines])
+        stages = self.agents.usable()
+        plans = await self._plan([self._describe(stage, stages) for stage in stages.values()])
         for plan in plans:
             await self._start(plan, [stages[name] for name in plan.machines])
         await self._finish(lambda plan: plan not in plans)
@@ -87,25 +89,33 @@ class PipelineKeeper(Keeper):
             if pipeline.lost:
                 self.pool.leave(plan.name)
 
-    async def _measure(self, stage: RemoteAgent) -> MeasuredMachine:
-        known = self._measured.get(stage.name)
-        if known and (known[0] is stage or stage.is_local):  # It restarts with the same speed.
-            return known[1]
+    async def _measure(self, stage: RemoteAgent) -> None:
         outline = self._settings.outline
         order = write_order(outline.model.signature, [layer.name for layer in outline.chain[1:]])
-        found = (await stage.call("predict.measure", order)).values
-        link = await stage.measure_link()
-        machine = MeasuredMachine(stage.name, found["free_bytes"], tuple(found["layers_s"]), *link)
-        self._measured[stage.name] = stage, machine
+        async with self._own_cores if stage.is_local else nullcontext():
+            found = (await stage.call("predict.measure", order)).values
+        self._measured[stage.name] = MeasuredMachine(
+            stage.name, found["free_bytes"], tuple(found["layers_s"]), *LOOPBACK_LINK
+        )
         if stage.is_local:
             self._own_devices[stage.name] = found["device"]
-        else:
+
+    def _describe(self, stage: RemoteAgent, usable: dict[str, RemoteAgent]) -> MeasuredMachine:
+        """Add an agent's present links to its measurements, and report it if it is new."""
+        num = list(self._own_devices.values()).count(self._own_devices.get(stage.name, ""))
+        machine = replace(
+            self._measured[stage.name],
+            free_bytes=self._measured[stage.name].free_bytes / max(1, num),
+            direct_links=self.agents.routes.direct_links(stage, usable.values()),
+        )
+        if link := stage.link:
+            machine = replace(
+                machine, latency_s=link.round_trip_s / 2, bytes_per_s=link.bytes_per_s
+            )
+        if not stage.is_local and stage not in self._described:
+            self._described = {stage, *(each for each in self._described if not each.is_lost)}
             self.on_change(stage.name, "joined", machine.describe())
         return machine
-
-    def _share_memory(self, machine: MeasuredMachine) -> MeasuredMachine:
-        num = list(self._own_devices.values()).count(self._own_devices.get(machine.name, ""))
-        return replace(machine, free_bytes=machine.free_bytes / max(1, num))
 
     async def _plan(self, machines: list[MeasuredMachine]) -> list[PipelinePlan]:
         settings, outline = self._settings, self._settings.outline
@@ -119,7 +129,7 @@ class PipelineKeeper(Keeper):
                 raise JobError(
                     f"{str(error).rstrip('.')}. Let other machines join with --listen."
                 ) from None
-            self._lack = str(error)
+            self._lack = " ".join([*self.agents.absent().values(), str(error)])
             if settings.can_grow and self._lack != said:
                 problem = self._lack.rstrip(".")
                 _LOGGER.warning("%s. Serving starts when another machine joins.", problem)
@@ -132,7 +142,7 @@ class PipelineKeeper(Keeper):
         if weights.version in versions:
             return
         try:
-            await together(map(partial(send_layers, outline, weights), stages, plan.stages))
+            await self._send_layers(plan, stages, weights)
         except (StageFailed, CheckpointError) as error:  # The file may have been overwritten.
             if not versions and (isinstance(error, StageFailed) or not self.has_begun.is_set()):
                 raise
@@ -144,9 +154,10 @@ class PipelineKeeper(Keeper):
         await together(
             load_stage(stage, outline, cuts, index) for index, stage in enumerate(stages)
         )
-        model = await with_batching(replace(outline.model, version=weights.version), stages)
+        loaded = Stages(stages, self.agents.routes)
+        model = await with_batching(replace(outline.model, version=weights.version), loaded)
         on_hang = partial(self.pool.set_hung, plan.name)
-        pipeline = Pipeline(model, stages, self._settings.limits, on_hang)
+        pipeline = Pipeline(model, loaded, self._settings.limits, on_hang)
         if pipeline.lost:
             return
         self._running[plan.name] = plan, pipeline
@@ -154,6 +165,16 @@ class PipelineKeeper(Keeper):
         self.pool.join(plan.name)
         if not versions:
             self.on_change(plan.name, "ready", plan.describe())
+
+    async def _send_layers(
+        self, plan: PipelinePlan, stages: list[RemoteAgent], weights: MappedWeights
+    ) -> None:
+        working = [s for _, each in self._running.values() if not each.lost for s in each.stages]
+        work = {
+            stage: send_layers(self._settings.outline, weights, stage, layers)
+            for stage, layers in zip(stages, plan.stages, strict=True)
+        }
+        await self.agents.prepare(work, working)
 
     async def _finish(self, is_over: Callable[[PipelinePlan], bool]) -> None:
         for plan, pipeline in list(self._running.values()):

@@ -18,7 +18,7 @@ from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
-from coterie.errors import CheckpointError, JobError
+from coterie.errors import Aborted, CheckpointError, JobError
 from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.runner import Runner
@@ -58,7 +58,7 @@ class GenerationStage:
             require_package("peft", "LoRA")
             importlib.import_module("peft")
         self._adapter: TemporaryDirectory[str] | None = None
-        self._next_number = self._last_position = 0
+        self._pipeline = self._next_number = self._last_position = 0
 
     @command
     def unload(self, request: Message) -> None:
@@ -130,6 +130,9 @@ class GenerationStage:
     def forward(self, request: Message) -> Message:
         """Run the blocks on a batch. The last stage also samples tokens and embeds them."""
         values, batch = request.values, read_batch(request.values)
+        if values["pipeline"] < self._pipeline:  # Its input has arrived late.
+            raise Aborted("the batch belongs to an earlier pipeline")
+        self._pipeline = values["pipeline"]
         if values["number"] == 0:
             self.runner.clear()
         elif values["number"] != self._next_number:

@@ -20,8 +20,8 @@ from coterie.errors import NonFiniteError, TrainingError
 from coterie.llm.seeds import named_seed, private_random_state
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
+from coterie.stages.concurrency import Result, run_all
 from coterie.stages.pool import StageFailed
-from coterie.stages.training.calls import Result, run_all
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec
 from coterie.stages.training.placement import Placement
@@ -154,7 +154,11 @@ class SplitLearner:
 
     async def _fetch_state(self, pipelines: Pipelines) -> ShardedState:
         began_s, state = time.perf_counter(), ShardedState.create(self._folder)
-        await run_all(save_stage(stage, n, state) for n, stage in enumerate(pipelines.replicas[0]))
+        stages = pipelines.replicas[0]
+        transfers = await run_all(save_stage(stage, n, state) for n, stage in enumerate(stages))
+        is_alone = sum(not stage.agent.is_local for stage in stages) == 1
+        for stage, transfer in zip(stages, transfers, strict=True):
+            stage.agent.add_transfer(*transfer, is_alone)
         await asyncio.to_thread(self._add_constants, state)
         self.snapshot_s = time.perf_counter() - began_s
         return state
@@ -164,19 +168,27 @@ class SplitLearner:
             state.add_weight(0, name, tensor)
 
     async def _surviving(self, operation: Callable[[Pipelines], Awaitable[Result]]) -> Result:
-        """Run an operation on the current state, and repeat it if an agent is lost meanwhile."""
+        """Run an operation on the current state, and repeat it if an agent is lost or fails.
+
+        An error that occurs twice belongs to the job and not to a machine, so it is raised.
+        """
+        has_failed = False
         for _ in range(MAX_LOSSES_IN_A_ROW):
             try:
                 self._pipelines = self._pipelines or await self._restore()
                 return await operation(self._pipelines)
             except CallLost as lost:
-                self.num_losses += 1
-                self._lost_at_s = self._lost_at_s or time.monotonic()
-                self.split_again(f"{lost.name} was lost")
-            except StageFailed as failed:
-                if not (failed.is_out_of_memory and self._placement.use_less_memory(failed.name)):
+                cause = f"{lost.name} was lost"
+            except StageFailed as failure:
+                if failure.is_out_of_memory and self._placement.use_less_memory(failure.name):
+                    self.split_again(f"{failure.name} ran out of memory")
+                    continue
+                if has_failed or not self._placement.set_aside_if_joined(failure):
                     raise
-                self.split_again(f"{failed.name} ran out of memory")
+                has_failed, cause = not failure.is_out_of_memory, f"{failure.name} failed"
+            self.num_losses += 1
+            self._lost_at_s = self._lost_at_s or time.monotonic()
+            self.split_again(cause)
         raise TrainingError(
             f"Agents were lost {MAX_LOSSES_IN_A_ROW} times without any progress. Most recently, "
             f"{self._cause}. If its machine runs out of memory, lower --memory."

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 
 from coterie.model_split import PlannedStage, SplitPlan, Training
 from coterie.planner.split.less_memory import with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.runs.log import events
-from coterie.stages.pool import AgentPool, RemoteAgent
-from coterie.stages.training.calls import RemoteStage, run_all
+from coterie.stages.concurrency import cancel, run_all
+from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
+from coterie.stages.training.calls import RemoteStage
 from coterie.stages.training.report import SplitReport
 from coterie.stages.training.state import restore_stage
 from coterie.stages.training.step import Pipelines
@@ -23,6 +24,15 @@ from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
 SLACK_FACTOR = 1.08  # A stage may keep freed memory up to this multiple of its predicted peak.
+
+
+@dataclass(frozen=True)
+class _Choice:
+    """A plan, and the agents for which it was made."""
+
+    plan: SplitPlan
+    agents: Mapping[str, RemoteAgent]
+    limit_bytes: dict[str, int]
 
 
 class Placement:
@@ -44,16 +54,26 @@ class Placement:
         self.report = SplitReport(task, log)
         self.plan: SplitPlan | None = None
         self._version = 0
-        self._holders: list[RemoteAgent] = []
-        self._considered: dict[str, RemoteAgent] = {}  # by the last search for a plan
-        self._limit_bytes: dict[str, int] = {}
+        self._pipelines: Pipelines | None = None  # the last ones that were loaded
+        self._holders: set[RemoteAgent] = set()  # those that may have a shard in memory
+        self._considered: set[RemoteAgent] = set()  # by the last search for a plan
+        self._num_route_changes = 0  # before that search
+        self._move: asyncio.Task[str] | None = None
 
-    async def reason_to_move(self) -> str:
-        """Say which agents have joined if they allow a clearly better plan, or else return ""."""
-        new = [n for n, agent in self._pool.agents.items() if agent is not self._considered.get(n)]
-        with suppress(NotEnoughMemory):  # The next call to a lost agent deals with that.
-            if new and await self._best_plan() is not self.plan:
-                return f"{', '.join(new)} joined"
+    def reason_to_move(self) -> str:
+        """Return why a clearly better plan is ready to be loaded, or else "". It never waits.
+
+        The search for that plan and the transfer of its weights run in the background.
+        """
+        if self._move is not None and self._move.done():
+            move, self._move = self._move, None
+            return move.result()
+        usable, routes = self._pool.usable(), self._pool.routes
+        if self._move is None and self._working <= set(usable.values()):
+            if new := [name for name, agent in usable.items() if agent not in self._considered]:
+                self._move = self._pool.start(self._prepare_move(f"{', '.join(new)} joined"))
+            elif routes.num_changes != self._num_route_changes:
+                self._move = self._pool.start(self._prepare_move(routes.last_change))
         return ""
 
     def use_less_memory(self, name: str) -> bool:
@@ -64,30 +84,109 @@ class Placement:
         self._log(events.RunWarning(text=warning))
         return True
 
+    def set_aside_if_joined(self, failure: StageFailed) -> bool:
+        """Plan without a joined agent that has failed. Return False if it is a local one."""
+        if (agent := self._pool.agents.get(failure.name)) and agent.is_local:
+            return False
+        self._pool.set_aside(failure)
+        return True
+
     async def place(self, state: ShardedState | None, cause: str) -> Pipelines:
-        """Load a plan with the given state, or with the initial weights."""
-        self.plan = plan = await self._wait_for_plan()
+        """Load a plan with the given state, or with the initial weights.
+
+        Raises:
+            StageFailed: If a local agent cannot load the first plan, which points to the job.
+        """
+        if self._move is not None:
+            move, self._move = self._move, None
+            await cancel([move])
+        if self.plan is None:
+            await self._pool.measure()
+        while True:
+            try:
+                self._pipelines = await self._place(await self._wait_for_plan(), state, cause)
+                return self._pipelines
+            except StageFailed as failure:
+                if failure.is_out_of_memory and self.use_less_memory(failure.name):
+                    cause = f"{failure.name} ran out of memory"
+                    continue
+                if self._pipelines is not None:
+                    self._pool.set_aside(failure)
+                elif not self.set_aside_if_joined(failure):
+                    raise
+                cause = f"{failure.name} failed"
+
+    @property
+    def _working(self) -> set[RemoteAgent]:
+        return {stage.agent for stage in self._pipelines.stages} if self._pipelines else set()
+
+    async def _prepare_move(self, cause: str) -> str:
+        try:
+            choice = await self._choose()
+            if choice.plan is self.plan or self._adopt_if_same(choice, cause):
+                return ""
+            work = {
+                choice.agents[stage.agent]: self._prepare(choice, stage)
+                for stage in choice.plan.stages
+            }
+            await self._pool.prepare(work, self._working)
+            return cause
+        except StageFailed as failure:
+            self._pool.set_aside(failure)
+        except NotEnoughMemory:
+            return ""
+        except CallLost:
+            pass  # If a working agent was lost, the next call to it deals with that.
+        self._considered = self._working
+        return ""
+
+    def _adopt_if_same(self, choice: _Choice, cause: str) -> bool:
+        """Log a plan that differs from the present one only in its routes and predictions."""
+        assert self.plan is not None
+        assert self._pipelines is not None
+        keys = ("pipelines", "shares", "micro_tokens")
+        if is_same := all(getattr(choice.plan, key) == getattr(self.plan, key) for key in keys):
+            self.plan = choice.plan
+            self.report.begin_plan(choice.plan, self._pipelines, choice.limit_bytes, cause)
+        return is_same
+
+    async def _prepare(self, choice: _Choice, planned: PlannedStage) -> None:
+        """Send an agent its weights. It also builds its shard if that takes nobody's memory."""
+        agent = choice.agents[planned.agent]
+        if agent.is_local or self._pool.shares_device(agent, self._working):
+            await self._task.provide(agent, planned.shard)
+        else:
+            self._holders.add(agent)
+            await self._load(RemoteStage(agent, version=0), choice, planned, will_restore=True)
+
+    async def _place(self, choice: _Choice, state: ShardedState | None, cause: str) -> Pipelines:
+        self.plan = plan = choice.plan
         self._version += 1
         replicas = [
-            [RemoteStage(self._considered[stage.agent], self._version) for stage in pipeline]
+            [RemoteStage(choice.agents[stage.agent], self._version) for stage in pipeline]
             for pipeline in plan.pipelines
         ]
-        pipelines = Pipelines(replicas, plan.shares, self._task.trains_embedding)
-        self.report.begin_plan(plan, pipelines, self._limit_bytes, cause)
-        earlier, self._holders = self._holders, [stage.agent for stage in pipelines.stages]
-        await run_all(_unload(agent) for agent in earlier if agent not in self._holders)
-        await run_all(
-            self._load(stage, planned, state is not None)
-            for stage, planned in zip(pipelines.stages, plan.stages, strict=True)
-        )
+        pipelines = Pipelines(replicas, plan.shares, self._task.trains_embedding, self._pool.routes)
+        self.report.begin_plan(plan, pipelines, choice.limit_bytes, cause)
+        earlier, self._holders = self._holders, {stage.agent for stage in pipelines.stages}
+        await run_all(map(self._unload, earlier - self._holders))
+
+        async def load(stage: RemoteStage, planned: PlannedStage) -> None:
+            await self._load(stage, choice, planned, will_restore=state is not None)
+            self._log(events.Agent(member=planned.agent, state="ready"))
+
+        pairs = zip(pipelines.stages, plan.stages, strict=True)
+        await self._pool.prepare({each.agent: load(each, planned) for each, planned in pairs}, ())
         if state is not None:
             for replica in replicas:  # in turn, to limit the coordinator's memory
                 await run_all(restore_stage(stage, state) for stage in replica)
         return pipelines
 
-    async def _load(self, stage: RemoteStage, planned: PlannedStage, will_restore: bool) -> None:
+    async def _load(
+        self, stage: RemoteStage, choice: _Choice, planned: PlannedStage, will_restore: bool
+    ) -> None:
         model = await self._task.provide(stage.agent, planned.shard)
-        limit_bytes = self._limit_bytes[planned.agent] / SAFETY_FACTOR
+        limit_bytes = choice.limit_bytes[planned.agent] / SAFETY_FACTOR
         values = {
             "target_bytes": int(min(SLACK_FACTOR * planned.peak_bytes, limit_bytes)),
             "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
@@ -97,41 +196,47 @@ class Placement:
             "shapes": self._task.layout.shapes,
         }
         await stage.call("load", values)
-        self._log(events.Agent(member=planned.agent, state="ready"))
 
-    async def _best_plan(self) -> SplitPlan:
-        machines = await self._pool.measure()
-        self._considered = dict(self._pool.agents)
-        self._limit_bytes = {machine.name: machine.memory_bytes for machine in machines}
+    async def _unload(self, agent: RemoteAgent) -> None:
+        """Free a shard, and wait for that only if another agent may need the memory."""
+        if agent.is_local or self._pool.shares_device(agent, self._holders):
+            with suppress(CallLost, StageFailed):
+                await agent.call("train.unload")
+        else:
+            self._pool.send_soon(agent.call("train.unload"))
+
+    async def _choose(self) -> _Choice:
+        agents, machines = self._pool.usable(), self._pool.machines()
+        self._considered = set(agents.values())
+        self._num_route_changes = self._pool.routes.num_changes
         size, num_stages = self._task.size, self._task.num_stages
-        return await asyncio.to_thread(
+        plan = await asyncio.to_thread(
             plan_split, size, self._work, machines, num_stages, self.plan
         )
+        return _Choice(plan, agents, {each.name: each.memory_bytes for each in machines})
 
-    async def _wait_for_plan(self) -> SplitPlan:
-        began_s, has_waited = time.monotonic(), False
+    async def _wait_for_plan(self) -> _Choice:
+        began_s, said = time.monotonic(), ""
         while True:
             self._pool.changed.clear()
             try:
-                plan = await self._best_plan()
+                choice = await self._choose()
             except NotEnoughMemory as shortage:
+                absent = self._pool.absent()
                 if self.plan is None and not self._expects_agents:
                     raise
-                has_waited, lost = True, [agent.name for agent in self._holders if agent.is_lost]
-                self._log_waiting(f"Training is waiting for memory. {shortage}", lost, began_s)
+                awaited = f"{', '.join(absent)} or another agent" if absent else "memory"
+                start = f"Training is waiting for {awaited}."
+                if (text := " ".join([start, *absent.values(), str(shortage)])) != said:
+                    self._log_waiting(said := text, list(absent), began_s)
                 await self._pool.changed.wait()
                 continue
-            if has_waited:
+            if said:
                 self._log_waiting("The agents can now hold the model.", [], began_s, is_over=True)
-            return plan
+            return choice
 
     def _log_waiting(
         self, text: str, names: Sequence[str], began_s: float, is_over: bool = False
     ) -> None:
         seconds = time.monotonic() - began_s
         self._log(events.Waiting(members=names, over=is_over, seconds=seconds, text=text))
-
-
-async def _unload(agent: RemoteAgent) -> None:
-    with suppress(CallLost):
-        await agent.call("train.unload")

@@ -16,8 +16,8 @@ from coterie.runs.log import events
 from coterie.runs.log.plan_text import split_strategy
 from coterie.runs.log.process_logs import COORDINATOR
 from coterie.runs.recorder import MemoryEvents
+from coterie.stages.concurrency import run_all
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training.calls import run_all
 from coterie.stages.training.state import MESSAGE_VALUES
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask
@@ -72,6 +72,7 @@ class SplitReport:
         shards = [stage.shard for stage in plan.pipelines[0]]
         needed_bytes: int = psutil.Process().memory_info().rss
         needed_bytes += transfer_bytes(self._task, shards, len(plan.stages))
+        needed_bytes += sum(agent.window_bytes for agent in self._agents)
         return max(peak_resident_bytes(), needed_bytes)
 
     async def add_step(

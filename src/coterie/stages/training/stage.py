@@ -115,6 +115,8 @@ class TrainingStage:
     @_of_current_plan
     def embed_backward(self, request: Message) -> None:
         """Accumulate the gradients of the embeddings, whose forward pass is cheap to repeat."""
+        if "hidden" not in request.tensors:  # No later layer depends on them.
+            return
         self._held.passes.forward(-1, lambda: self._embed(request))
         self._held.passes.backward(-1, [decode(request.tensors, self._context.device)])
 
@@ -128,6 +130,8 @@ class TrainingStage:
     @_of_current_plan
     def backward(self, request: Message) -> Message:
         """Accumulate the gradients of a micro-batch, and return that of its input."""
+        if "hidden" not in request.tensors:  # Neither this stage nor an earlier one is trained.
+            return Message()
         gradient = decode(request.tensors, self._context.device)
         return Message(tensors=self._backward(request, [gradient]))
 

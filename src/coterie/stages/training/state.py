@@ -1,22 +1,27 @@
 """Moves weights, optimizer state and gradients between the coordinator and its stages.
 
-Small tensors share a message and large ones are sliced, so a transfer takes little memory.
+Small tensors share a message and large ones are sliced, so a transfer takes little memory. Only
+as many messages are in flight as the link needs to stay busy.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from coterie.machine.memory_limit import release_freed_memory
-from coterie.stages.training.calls import RemoteStage, run_all
+from coterie.stages.concurrency import Window, run_all
+from coterie.stages.training.calls import RemoteStage
+from coterie.stages.wire import Message
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.sharded_state import ShardedState
+from coterie.types import BYTES_PER_VALUE
 
 WEIGHT, GRADIENT = ".weight", ".gradient"  # Any other key names a part of the optimizer's state.
 MESSAGE_VALUES = 1 << 20
@@ -32,6 +37,13 @@ class Slice(NamedTuple):
     stop: int
 
 
+class Transfer(NamedTuple):
+    """The size and the duration of a stage's snapshot."""
+
+    num_bytes: int
+    seconds: float
+
+
 def packed(tree: object) -> Tensor:
     """Serialise values that JSON would change, such as tuples and tensors."""
     return torch.frombuffer(bytearray(pack_state(tree)), dtype=torch.uint8)
@@ -42,7 +54,7 @@ def unpacked(data: Tensor) -> Any:
     return unpack_state(data.numpy().tobytes())
 
 
-async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState) -> None:
+async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState) -> Transfer:
     """Add a stage's trained weights and optimizer state to `state`."""
     described = await stage.call("describe")
     for name, key, value in unpacked(described.tensors["plain"]):
@@ -61,9 +73,19 @@ async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState)
                 state.add_optimizer_value(name, key, whole)
         release_freed_memory()  # Each thread of the pool would otherwise keep what it has freed.
 
-    for slices in _messages(e for e in described.values["entries"] if e[1] != GRADIENT):
-        response = await stage.call("read", {"slices": slices})
-        await asyncio.to_thread(store, slices, response.tensors.values())
+    async def read(slices: Sequence[Slice]) -> tuple[Sequence[Slice], Message]:
+        return slices, await stage.call("read", {"slices": slices})
+
+    async def receive(read: tuple[Sequence[Slice], Message]) -> None:
+        nonlocal num_bytes
+        num_bytes += sum(each.nbytes for each in read[1].tensors.values())
+        await asyncio.to_thread(store, read[0], read[1].tensors.values())
+
+    began_s, num_bytes = time.perf_counter(), 0
+    async with Window(stage.agent.window_bytes, receive) as window:
+        for slices in _messages(e for e in described.values["entries"] if e[1] != GRADIENT):
+            await window.add(read(slices), _size_bytes(slices))
+    return Transfer(num_bytes, time.perf_counter() - began_s)
 
 
 async def restore_stage(stage: RemoteStage, state: ShardedState) -> None:
@@ -87,23 +109,32 @@ async def restore_stage(stage: RemoteStage, state: ShardedState) -> None:
         return value.reshape(-1)[start:stop].clone()
 
     messages = _messages(read_entries())
-    while slices := await asyncio.to_thread(lambda: next(messages, None)):
-        tensors = {str(number): take(*each) for number, each in enumerate(slices)}
-        await stage.call("write", {"slices": slices}, tensors)
-    await stage.call("finish_restore", tensors={"plain": packed(plain)})
+    async with Window[Message](stage.agent.window_bytes) as window:
+        while slices := await asyncio.to_thread(lambda: next(messages, None)):
+            tensors = {str(number): take(*each) for number, each in enumerate(slices)}
+            await window.add(stage.call("write", {"slices": slices}, tensors), _size_bytes(slices))
+        await window.add(stage.call("finish_restore", tensors={"plain": packed(plain)}), 0)
 
 
 async def sum_gradients(replicas: Sequence[RemoteStage]) -> None:
     """Give each replica of a shard the sum of their gradients."""
     described = await run_all(stage.call("describe") for stage in replicas)
     entries = {e[0]: e for each in described for e in each.values["entries"] if e[1] == GRADIENT}
-    for slices in _messages(entries.values()):
-        values = {"slices": slices}
+
+    async def add_up(values: Mapping[str, Any]) -> None:
         total, *others = await run_all([stage.call("read", values) for stage in replicas])
         for other in others:
             for number, flat in other.tensors.items():
                 total.tensors[number] += flat
         await run_all([stage.call("write", values, total.tensors) for stage in replicas])
+
+    async with Window[None](max(stage.agent.window_bytes for stage in replicas)) as window:
+        for slices in _messages(entries.values()):
+            await window.add(add_up({"slices": slices}), _size_bytes(slices))
+
+
+def _size_bytes(slices: Sequence[Slice]) -> int:
+    return BYTES_PER_VALUE * sum(each.stop - each.start for each in slices)
 
 
 def _messages(entries: Iterable[tuple[str, str, Sequence[int]]]) -> Iterator[list[Slice]]:

@@ -1,8 +1,9 @@
 """Runs the micro-batches of a step through the pipelines of a split model.
 
-Each micro-batch is a coroutine that carries its activations from stage to stage, and its gradients
-back. A stage admits a limited number of them and runs backward passes first, which gives the 1F1B
-schedule (Narayanan et al. 2021). Transfers overlap with the computation of other micro-batches.
+Each micro-batch is a chain of commands that carries its activations from stage to stage, and its
+gradients back. A stage admits a limited number of them and runs backward passes first, which gives
+the 1F1B schedule (Narayanan et al. 2021). Transfers overlap with the computation of other
+micro-batches.
 """
 
 from __future__ import annotations
@@ -11,17 +12,20 @@ import asyncio
 import hashlib
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from torch import Tensor
 
 from coterie.model_split import max_in_flight
-from coterie.stages.training.calls import RemoteStage, run_all
+from coterie.stages.chain import Hop, run_chain
+from coterie.stages.concurrency import run_all
+from coterie.stages.routes import Routes
+from coterie.stages.training.calls import RemoteStage
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.state import packed, sum_gradients
 from coterie.stages.training.task import StageBatch
-from coterie.stages.wire import Message
+from coterie.stages.wire import Message, Tickets
 
 # Lower priorities run first. Embeddings are cheap, and the first stage waits for them.
 EMBED, BACKWARD, FORWARD = range(3)
@@ -36,6 +40,7 @@ class Pipelines:
     replicas: Sequence[Sequence[RemoteStage]]
     shares: Sequence[float]
     trains_embedding: bool
+    routes: Routes
 
     @property
     def stages(self) -> list[RemoteStage]:
@@ -48,7 +53,7 @@ class Pipelines:
 
     async def predict(self, batches: Sequence[Tensor]) -> list[Tensor]:
         """Return the predictions of a user's own model for each micro-batch of inputs."""
-        schedules = [_Schedule(replica, False) for replica in self.replicas]
+        schedules = [_Schedule(replica, self.routes, False) for replica in self.replicas]
         return await run_all(
             schedules[n % len(schedules)].predict(inputs) for n, inputs in enumerate(batches)
         )
@@ -88,7 +93,7 @@ class Pipelines:
     ) -> float:
         shared = {**values, "divisor": (sum(batch.weight for batch in batches) or 1.0) / loss_scale}
         trains_embedding = self.trains_embedding and values["trains"]
-        schedules = [_Schedule(replica, trains_embedding) for replica in self.replicas]
+        schedules = [_Schedule(replica, self.routes, trains_embedding) for replica in self.replicas]
         assigned = assign([len(batch.inputs) for batch in batches], self.shares)
         losses = await run_all(
             schedule.run(batches[n], {**shared, "number": n, "seed": _seed_of(seed, n)})
@@ -123,53 +128,67 @@ def _seed_of(step_seed: str, number: int) -> int:
 class _Schedule:
     """Limits the micro-batches that each stage of one pipeline holds."""
 
-    def __init__(self, stages: Sequence[RemoteStage], trains_embedding: bool) -> None:
+    def __init__(
+        self, stages: Sequence[RemoteStage], routes: Routes, trains_embedding: bool
+    ) -> None:
         *self._earlier, self._last = stages
-        self._trains_embedding = trains_embedding
+        self._routes, self._trains_embedding = routes, trains_embedding
         num_earlier = len(self._earlier)
         self._slots = [asyncio.Semaphore(max_in_flight(n)) for n in range(num_earlier, 0, -1)]
         self._started = asyncio.Semaphore(max_in_flight(num_earlier) + NUM_EMBEDDED_AHEAD)
 
     async def run(self, batch: StageBatch, values: Mapping[str, Any]) -> float:
         """Return a micro-batch's part of the loss, after its backward pass if there is one."""
-        values = {**values, "arguments": batch.arguments}
-        inputs = {"inputs": batch.inputs, "positions": batch.positions}
+        values = {**values, "arguments": batch.arguments, "needs_gradient": self._trains_embedding}
+        positions = {"positions": batch.positions}
+        inputs = {"inputs": batch.inputs, **positions}
+        labels = {"label_positions": batch.label_positions, "labels": batch.labels, **positions}
+        last, hops = self._last, []
+        if self._earlier:
+            hops.append(_hop(last, "embed", Message(values, inputs), EMBED))
+        else:  # The only stage embeds the inputs in its one call.
+            labels |= inputs
+        for stage, slots in zip(self._earlier, self._slots, strict=True):
+            hop = _hop(stage, "forward", Message(values, positions), FORWARD)
+            hops.append(replace(hop, admit=slots.acquire) if values["trains"] else hop)
+        hops.append(_hop(last, "loss", Message(values, labels), FORWARD))
+        if values["trains"]:
+            for stage, slots in zip(self._earlier[::-1], self._slots[::-1], strict=True):
+                hops.append(_hop(stage, "backward", Message(values), BACKWARD, slots))
+        if self._trains_embedding and self._earlier:
+            hops.append(_hop(last, "embed_backward", Message(values, inputs), FORWARD))
         async with self._started:
-            first = Message({"needs_gradient": self._trains_embedding}, inputs)
-            if self._earlier:  # Otherwise, the only stage embeds the inputs in its one call.
-                embedded = await self._last.call("embed", values, inputs, EMBED)
-                first = Message(first.values, embedded.tensors)
-            result = await self._from_stage(0, first, batch, values)
-            if result.tensors:
-                await self._last.call("embed_backward", values, inputs | result.tensors, FORWARD)
-        return float(result.values["loss"])
+            responses = await run_chain(self._routes, hops, Message())
+        return next(float(each.values["loss"]) for each in responses if "loss" in each.values)
 
     async def predict(self, inputs: Tensor) -> Tensor:
         """Return the model's outputs in evaluation mode."""
         values = {"trains": False, "needs_gradient": False, "codec": EXACT, "arguments": {}}
-        values |= {"number": 0, "seed": 0}
-        tensors = {"positions": inputs}
+        request = Message({**values, "number": 0, "seed": 0}, {"positions": inputs})
+        hops = [
+            _hop(self._last, "embed", request, EMBED),
+            *(_hop(stage, "forward", request, FORWARD) for stage in self._earlier),
+            _hop(self._last, "predict", request, FORWARD),
+        ]
         async with self._started:
-            sent = await self._last.call("embed", values, {"inputs": inputs, **tensors}, EMBED)
-            for stage in self._earlier:
-                sent = await stage.call("forward", values, sent.tensors | tensors, FORWARD)
-            sent = await self._last.call("predict", values, sent.tensors | tensors, FORWARD)
-        return sent.tensors["outputs"]
+            responses = await run_chain(self._routes, hops, Message(tensors={"inputs": inputs}))
+        return responses[-1].tensors["outputs"]
 
-    async def _from_stage(
-        self, index: int, received: Message, batch: StageBatch, values: Mapping[str, Any]
-    ) -> Message:
-        """Run a stage and all later ones, and return the loss and the gradient of `received`."""
-        values = {**values, "needs_gradient": received.values["needs_gradient"]}
-        tensors = {**received.tensors, "positions": batch.positions}
-        if index == len(self._earlier):
-            tensors |= {"label_positions": batch.label_positions, "labels": batch.labels}
-            return await self._last.call("loss", values, tensors, FORWARD)
-        stage = self._earlier[index]
-        async with self._slots[index]:
-            output = await stage.call("forward", values, tensors, FORWARD)
-            result = await self._from_stage(index + 1, output, batch, values)
-            if not output.values["needs_gradient"]:
-                return result
-            gradient = await stage.call("backward", values, result.tensors, BACKWARD)
-        return Message(result.values, gradient.tensors)
+
+def _hop(
+    stage: RemoteStage,
+    name: str,
+    request: Message,
+    priority: int,
+    slots: asyncio.Semaphore | None = None,
+) -> Hop:
+    """Describe a command, which frees one of the `slots` when it ends."""
+
+    async def call(previous: Message, tickets: Tickets | None) -> Message:
+        whole = request.after(previous)
+        response = await stage.call(name, whole.values, whole.tensors, priority, tickets)
+        if slots is not None:
+            slots.release()
+        return response
+
+    return Hop(stage.agent, call)
