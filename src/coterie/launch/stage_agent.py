@@ -52,13 +52,18 @@ def run_stage_agent(name: str, start: AgentStart, services: Services | None = No
             require_package(package, "a server's replica")
     import_torch("coterie.stages.measure")
     from coterie.machine.torch_device import best_device
+    from coterie.stages.direct_links import DirectLinks
     from coterie.stages.worker import StageContext, StageWorker
 
     factories = {each: partial(_create, path) for each, path in SERVICES.items()}
-    with closing(FetchClient(start.fetch_endpoint, start.key, name)) as fetch:
+    with (
+        closing(FetchClient(start.fetch_endpoint, start.key, name)) as fetch,
+        closing(DirectLinks(start.forwarder)) as peers,
+    ):
         device, root = start.device or best_device(), start.root.resolve()
+        duty = DutyCycle(start.duty)
         context = StageContext(
-            device, own_limit_bytes(), root, start.offer, DutyCycle(start.duty), fetch.request
+            device, own_limit_bytes(), root, start.offer, duty, fetch.request, peers
         )
         with closing(StageWorker({**factories, **(services or {})}, context)) as worker:
             return run_with_sockets(_respond(name, start, worker), prefers_uvloop=is_replica)
