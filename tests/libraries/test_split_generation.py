@@ -3,8 +3,9 @@
 import asyncio
 import json
 import time
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -32,6 +33,7 @@ from coterie.stages.weights import WeightsService
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext
 from tests.libraries.test_generation import tiny, words
+from tests.stages.network import Network
 from tests.support.http_server import serving
 
 openai = pytest.importorskip("openai")
@@ -66,6 +68,7 @@ class Cluster:
         self.names, self.memory_bytes = names, memory_bytes
         self.service = GenerationService(Source.find(source), "best", {}, max_running=8)
         self.engine, self.faults, self.calls = self.service.engine, {}, []
+        self.network, self.stuck = None, set()  # With a network, the agents count as joined.
 
     @contextmanager
     def running(self, follows_run=False, **settings):
@@ -80,16 +83,22 @@ class Cluster:
         self._turn = asyncio.Lock()
         for name in self.names:
             self.join(name)
+            if self.network:
+                await self.pool.routes.measure(self.pool.agents[name])
         yield self.pool
 
     def join(self, name):
-        agent = in_process_agent(name, {"weights": WeightsService, "generate": GenerationStage})
+        create = self.network.agent if self.network else in_process_agent
+        agent = create(name, {"weights": WeightsService, "generate": GenerationStage})
 
         async def send(frames, respond=agent.send):
             self.calls.append(key := (name, json.loads(frames[0])[0].rpartition(".")[2]))
             if (fault := self.faults.pop(key, None)) == "dies":
                 self.pool.remove(name)
-            async with self._turn:  # transformers builds one model at a time in a process
+            if key in self.stuck:
+                await asyncio.Future()
+            # transformers builds one model at a time in a process.
+            async with self._turn if key[1] in ("load", "start") else nullcontext():
                 return [b'["out of memory", true]'] if fault else await respond(frames)
 
         agent.send = send
@@ -192,6 +201,29 @@ def test_responses_continue_on_the_survivors(tmp_path, victim):
         on_step = in_turn((lambda num: num >= 4, lambda: cluster.faults.update(fault)))
         check(generate(cluster.engine, on_step=on_step), tiny())
         assert len(cluster.keeper.plan.stages) == 2
+
+
+def test_joined_stages_generate_alike_when_their_direct_links_break(tmp_path):
+    cluster, plans = Cluster(saved(tmp_path), "abc"), []
+    cluster.network = network = Network()
+    with cluster.running(num_stages=3, on_plan=plans.append):
+        block = partial(cluster.soon, network.blocked.update, network.direct_bytes)
+        check(generate(cluster.engine, on_step=in_turn((lambda num: num >= 4, block))), tiny())
+    assert len(plans[0].direct_pairs) == len(network.direct_bytes) == 2
+    assert len(network.relayed_bytes) == 2
+    assert [command for _, command in cluster.calls].count("load") == 3
+
+
+def test_a_newcomer_that_is_slow_to_get_its_weights_stalls_nobody(tmp_path):
+    with Cluster(saved(tmp_path), "ab").running(num_stages=2) as cluster:
+        cluster.stuck.update({("c", "missing"), ("d", "missing")})
+        cluster.soon(lambda: [cluster.join(name) for name in "cd"])
+        while not cluster.stuck & {*cluster.calls}:
+            cluster.engine.step()
+        check(generate(cluster.engine), tiny())
+        cluster.stuck.clear()
+        cluster.faults["a", "forward"] = "dies"
+        check(generate(cluster.engine), tiny())
 
 
 def test_replicas_of_a_split_share_the_requests_and_replace_each_other(tmp_path):

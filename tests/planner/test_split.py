@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from coterie.errors import JobError
-from coterie.model_split import Generation, ModelSize, PartSize, StageMachine, Training
+from coterie.model_split import DirectLink, Generation, ModelSize, PartSize, StageMachine, Training
 from coterie.planner.split.memory import fits_whole
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
 from coterie.planner.split.stage_costs import best_shards
@@ -90,6 +90,42 @@ def test_the_link_is_the_bottleneck_below_the_stated_bandwidth(factor):
     limit = plan_split(MODEL, LORA, machines(2, 2, 2)).break_even_bytes_per_s
     plan = plan_split(MODEL, LORA, machines(2, 2, 2, link_bytes_per_s=factor * limit))
     assert plan.is_link_bound == (factor < 1)
+
+
+def linked(cluster, *pairs, **link):
+    """Give pairs of machines, such as "01", a direct link."""
+
+    def links(own):
+        peers = (pair.replace(own, "") for pair in pairs if own in pair)
+        return tuple(DirectLink(f"m{peer}", **link) for peer in peers)
+
+    return [replace(each, direct_links=links(each.name[1])) for each in cluster]
+
+
+@pytest.mark.parametrize(
+    ("pairs", "round_trips", "said"),
+    [
+        ((), 3.0, "no direct link between m0 and m1, and between m1 and m2"),
+        (("12",), 2.5, "no direct link between"),
+        (("01", "12", "02"), 2.0, "send to each other directly"),
+    ],
+)
+def test_a_token_is_priced_along_its_route(pairs, round_trips, said):
+    cluster = machines(2, 2, 2, latency_s=50.0, link_bytes_per_s=1e9)
+    plan = plan_split(MODEL, CHAT, linked(cluster, *pairs, latency_s=50.0, bytes_per_s=1e9), 3)
+    assert 1 / plan.tokens_per_s == pytest.approx(100 * round_trips, abs=5)
+    assert said in " ".join(plan.reasons)
+
+
+def test_direct_links_relieve_the_coordinator_until_they_break():
+    cluster = machines(2, 2, 2, link_bytes_per_s=1e4)
+    direct = linked(cluster, "01", "12", "02", latency_s=0.0, bytes_per_s=1e9)
+    first = plan_split(MODEL, LORA, direct, 3)
+    assert (first.is_link_bound, first.break_even_bytes_per_s) == (False, 0)
+    assert plan_split(MODEL, LORA, direct, 3, first) is first
+    relayed = plan_split(MODEL, LORA, cluster, 3, first)
+    assert (relayed.is_link_bound, relayed.direct_pairs) == (True, ())
+    assert "coordinator relays" in " ".join(relayed.reasons)
 
 
 def test_the_cuts_are_those_of_an_exhaustive_search():

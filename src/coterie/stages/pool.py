@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coterie.stages.worker import Services, StageContext
 
 FIRST_RETRY_S, MAX_RETRY_S = 10.0, 600.0
+MAX_NAMED_LOSSES = 4
 OnChange = Callable[[str, str, str], object]  # gets an agent's name, its state and the reason
 Result = TypeVar("Result")
 
@@ -251,8 +252,8 @@ class AgentPool:
 
     def absent(self) -> dict[str, str]:
         """Return a sentence for each agent that is set aside, or was usable and has been lost."""
-        lost = {name: f"{name} was lost." for name in self._measured if name not in self.agents}
-        return lost | {
+        lost = [name for name in self._measured if name not in self.agents][-MAX_NAMED_LOSSES:]
+        return {name: f"{name} was lost." for name in lost} | {
             agent.name: f"{agent.name} is set aside: {failure.reason.rstrip('.')}."
             for agent, failure in self._failures.items()
         }
