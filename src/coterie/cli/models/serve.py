@@ -61,15 +61,9 @@ def serve(
         coterie serve big --agents 3 --memory 2GB
     """
     with command_output(as_json) as write_output:
-        from coterie.config.installed import require_package
-
         if options.invite and not options.listen:  # The HTTP API keeps its own --host.
             options = replace(options, listen="*:0")
-        options.check()
-        if len(source) > 1:
-            options.check_several()
-        for package in PACKAGES:
-            require_package(package, "coterie serve")
+        _check_options(options, len(source))
         from coterie.machine.devices import announce_device
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
@@ -96,6 +90,16 @@ def serve(
                     source, names, runs, options, access, endpoint, log, write_output
                 )
                 (_serve_inviting if options.invite else _serve)(session, found[0])
+
+
+def _check_options(options: ServeOptions, num_sources: int) -> None:
+    from coterie.config.installed import require_package
+
+    options.check()
+    if num_sources > 1:
+        options.check_several()
+    for package in PACKAGES:
+        require_package(package, "coterie serve")
 
 
 def _has_weights(source: str, step: str, runs: Path) -> bool:
@@ -130,10 +134,17 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
         serve_on_agents(session, source, invite(session, source, "stages"))
     elif options.num_stages != 1:
         serve_in_stages(session, source)
-    elif options.replicas > 1 or options.listen:
+    elif options.replicas > 1 or options.listen or _needs_own_process(options.device):
         serve_with_replicas(session, source)
     else:
         _serve_alone(session)
+
+
+def _needs_own_process(device: str) -> bool:
+    """Return whether the model runs on a device that only a new process can use after a failure."""
+    from coterie.machine.devices import find_devices
+
+    return (device.partition(":")[0] or find_devices().kind) in ("cuda", "xpu")
 
 
 def _serve_alone(session: ServeSession) -> None:
@@ -204,18 +215,21 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     invitation, name = invite(session, source, "replicas"), joined(session.names)
     pool = PoolSettings(
         [f"{OWN_REPLICAS}{index}" for index in range(options.replicas)],
+        device=options.device,
         command=command,
         offer={"model": name, "task": source.task, "limits": asdict(options.limits)},
     )
     if invitation:
         pool = replace(invitation.extend(pool), models=invitation.model_offer(name))
-    run_front(session, name, partial(open_replicas, pool, session.report, session.tell, invitation))
+    open_pool = partial(open_replicas, pool, session.report, session.tell, invitation)
+    run_front(session, name, open_pool, has_single_replica=options.replicas == 1 and not invitation)
 
 
 def run_front(
     session: ServeSession,
     name: str,
     open_pool: Callable[[], AbstractAsyncContextManager[ReplicaPool]],
+    has_single_replica: bool = False,
 ) -> None:
     """Forward requests to a pool of replicas, and raise the pool's error if it fails to start."""
     from coterie.serving.http.body import BodyReader
@@ -225,6 +239,7 @@ def run_front(
     limits = session.options.limits
     bodies = BodyReader(limits.max_body_bytes, limits.max_held_bytes)
     front = FrontApp(name, open_pool, bodies, session.access)
+    front.has_single_replica = has_single_replica
     # The caller reports a failed start, so uvicorn must not log it as well.
     logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
     try:

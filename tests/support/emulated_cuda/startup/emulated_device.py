@@ -165,7 +165,7 @@ def _attend(q, k, v, attn_mask=None, dropout_p=0.0, is_causal=False, scale=None,
     attention["fused" if is_fused else "math"] += 1
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = q.new_zeros(attn_mask.shape).masked_fill(~attn_mask, -torch.inf)
-    if is_fused:
+    if is_fused and v.shape[-1] == q.shape[-1]:  # CUDA's kernel also takes other sizes.
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
         return kernel(q, k, v, 0.0, is_causal, attn_mask=attn_mask, scale=scale)[0]
     kernel = torch.ops.aten._scaled_dot_product_attention_math
@@ -179,12 +179,21 @@ def _lstm_cell(inputs, hidden, cell, input_bias=None, hidden_bias=None):
     return o.sigmoid() * cell.tanh(), cell, cell.detach()
 
 
+def _histc(values, bins=100, min=0, max=0):
+    """CUDA also counts integers, which the experts of transformers rely on."""
+    import torch
+
+    counts = values.new_empty(bins, dtype=torch.float32)
+    return torch.histc(values.float(), bins, min, max, out=counts).to(values.dtype)
+
+
 def _add_kernels(torch):
     _kept.append(kernels := torch.library.Library("aten", "IMPL"))
     with warnings.catch_warnings(action="ignore"):  # PyTorch warns of replaced kernels.
         for key in ("CUDA", "AutogradCUDA"):
             kernels.impl("scaled_dot_product_attention", _attend, key)
             kernels.impl("_thnn_fused_lstm_cell", _lstm_cell, key)
+        kernels.impl("histc", _histc, "CUDA")
 
 
 @ctypes.CFUNCTYPE(None)
