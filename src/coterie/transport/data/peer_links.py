@@ -24,11 +24,10 @@ from coterie.machine.addresses import dialable_host, is_wildcard, resolve
 from coterie.machine.file_limit import allow_many_connections
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.silence import MIN_SILENCE_S
-from coterie.transport.connection.sockets import sender_key
 from coterie.transport.data import peer_link
 from coterie.transport.data.peer_contacts import Contact
 from coterie.transport.data.peer_link import REQUESTS, RESPONSES, Link, Switchboard
-from coterie.transport.data.peer_socket import LOCAL, MAX_CHUNK_BYTES, Connection, PeerSocket
+from coterie.transport.data.peer_socket import MAX_CHUNK_BYTES, Connection, PeerSocket, sender_of
 from coterie.transport.data.peer_streams import Conversation, PeerLost, Target
 from coterie.transport.link_probe import LinkEstimate, probe_link
 
@@ -85,7 +84,6 @@ class PeerLinks:
         self._waker.setblocking(False)
         self._ticked_s, self._retry_s = -math.inf, MIN_RETRY_S
         self._probes_s: list[float] = []
-        self._early: dict[bytes, tuple[bytes, list[Any]]] = {}  # local greetings, by unknown key
         self.thread = threading.Thread(target=self._run, name="peer links", daemon=True)
         self.thread.start()
 
@@ -324,8 +322,6 @@ class PeerLinks:
 
     def _handle_news(self, now_s: float) -> None:
         self._socket.admit()
-        for key in self._early.keys() & self._links.keys():
-            self._dispatch(*self._early.pop(key))
         for is_open, url in self._socket.events():
             dialed = [pair for pair in self._board.routes.values() if pair[1].url == url]
             for pair in dialed:
@@ -357,13 +353,10 @@ class PeerLinks:
         """Find the link of a connection that a peer has dialled, from its greeting."""
         if peer_link.HEAD.unpack_from(frames[0].buffer)[0] not in peer_link.GREETINGS:
             return None
-        key, user = Contact.parse(frames[-1].bytes.decode()).key, _user_of(frames[-1])
-        if user not in (LOCAL, key.hex().encode()):
-            return None
+        key, is_local = sender_of(frames[-1]) or (b"", False)
         if key not in self._links:
-            self._early[key] = route, frames
             return None
-        pair = self._board.routes[route] = self._links[key], Connection(route, user == LOCAL)
+        pair = self._board.routes[route] = self._links[key], Connection(route, is_local)
         return pair
 
 
@@ -444,12 +437,6 @@ def _unpack(request: memoryview) -> list[memoryview]:
         start = end + -end % ALIGNMENT_BYTES
         buffers.append(request[start : (end := start + size)])
     return buffers
-
-
-def _user_of(frame: Any) -> bytes:
-    with suppress(Exception):  # A connection that this side has dialled has no user.
-        return sender_key(frame)
-    return b""
 
 
 def _first_ip(host: str) -> str:

@@ -1,9 +1,9 @@
 """One ZeroMQ socket that holds the connections to all peers, with one descriptor for each.
 
-Connections between machines use CURVE, and both ends must know each other's key. Without
-encryption they use PLAIN, with a password that only the two can derive from their keys. Processes
-of one machine connect through a socket file. ZeroMQ copies a socket's options into each new
-connection, so all these kinds can share the socket. Only one thread may use it at a time.
+Connections between machines use CURVE, and both ends must know each other's key. Processes of one
+machine connect through a socket file. They use PLAIN, as do machines without encryption, with a
+password that only the two can derive from their keys. ZeroMQ copies a socket's options into each
+new connection, so all these kinds can share the socket. Only one thread may use it at a time.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ MAX_CHUNK_BYTES = 1 << 20
 MAX_QUEUED_CHUNKS = 8  # for one peer, which bounds how long other messages wait behind them
 MAX_WAITING_HANDSHAKES = BACKLOG = 1024
 RECONNECT_MS, MAX_RECONNECT_MS = 200, 1000
-LOCAL = b"local"  # the user ID of a connection through the socket file
-ZAP_ENDPOINT, ZAP_DOMAIN = "inproc://zeromq.zap.01", b"peers"  # ZeroMQ RFC 27
+ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # where ZeroMQ asks for authentication (RFC 27)
+LOCAL, REMOTE = "local", "remote"  # the domains of the socket file and of the TCP port
 
 # Plain numbers, because operations on pyzmq's flags take longer than sending a small message.
 _NOBLOCK, _MORE, _POLLIN = int(zmq.NOBLOCK), int(zmq.SNDMORE), int(zmq.POLLIN)
@@ -95,7 +95,7 @@ class PeerSocket:
         self._zap.bind(ZAP_ENDPOINT)
         self._handshakes: list[list[bytes]] = []
         self._router = router = make_socket(self._context, zmq.ROUTER, channel)
-        router.router_mandatory, router.zap_domain = True, ZAP_DOMAIN
+        router.router_mandatory = True
         router.sndhwm, router.backlog = MAX_QUEUED_CHUNKS, BACKLOG
         router.reconnect_ivl, router.reconnect_ivl_max = RECONNECT_MS, MAX_RECONNECT_MS
         router.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
@@ -139,7 +139,7 @@ class PeerSocket:
         if not is_local and self._encrypts:
             router.curve_serverkey, router.curve_publickey = peer.key, self._key
             router.curve_secretkey = self._secret.private_bytes_raw()
-        elif not is_local:
+        else:  # With NULL, libzmq can abort if it reconnects while it awaits authentication.
             router.plain_username = self._key.hex().encode()
             router.plain_password = self._password(peer.key, self._key)
         router.connect_routing_id = connection.route
@@ -216,34 +216,40 @@ class PeerSocket:
     def _listen_locally(self) -> None:
         if self._path is not None:
             self._prepare(is_local=True, is_ipv6=False)
+            self._router.plain_server = True
             with suppress(OSError, zmq.ZMQError):  # Peers then use the TCP port.
                 remove_stale_files(self._path.parent)
                 self._router.bind(f"ipc://{self._path}")
 
     def _prepare(self, is_local: bool, is_ipv6: bool) -> None:
         self._router.ipv6 = is_ipv6
-        self._router.plain_server = False  # This selects the mechanism NULL.
+        self._router.zap_domain = (LOCAL if is_local else REMOTE).encode()
         # The kernel reports the end of a local process, and a suspended one may continue.
         self._router.heartbeat_ivl = 0 if is_local else int(1000 * PING_S)
 
     def _answer(self, request: list[bytes]) -> bool:
         """Respond to a request for authentication, or return False if it has to wait."""
-        route, _, version, number, _, _, _, mechanism, *credentials = request
-        user, status = LOCAL, b"200"
-        if mechanism != b"NULL":  # Only the socket file offers NULL.
-            key = credentials[0] if mechanism == b"CURVE" else _from_hex(credentials[0])
-            if not self._is_known(key):
-                return False
-            user = key.hex().encode()
-            is_plain = mechanism == b"PLAIN"
-            if is_plain and not hmac.compare_digest(credentials[1], self._password(key, key)):
-                status = b"400"
+        route, _, version, number, domain, _, _, mechanism, *credentials = request
+        is_curve = mechanism == b"CURVE"
+        if not self._is_known(key := credentials[0] if is_curve else _from_hex(credentials[0])):
+            return False
+        is_proven = is_curve or hmac.compare_digest(credentials[1], self._password(key, key))
+        status, user = b"200" if is_proven else b"400", domain + b" " + key.hex().encode()
         self._zap.send_multipart([route, b"", version, number, status, b"", user, b""])
         return True
 
     def _password(self, peer_key: bytes, dialer_key: bytes) -> bytes:
         shared = self._secret.exchange(X25519PublicKey.from_public_bytes(peer_key))
         return hmac.digest(shared, b"coterie peer " + dialer_key, "sha256").hex().encode()
+
+
+def sender_of(frame: zmq.Frame) -> tuple[bytes, bool] | None:
+    """Return the proven key of a peer that has dialled, and whether it is on this machine."""
+    try:
+        domain, _, key = str(frame.get("User-Id")).partition(" ")
+    except zmq.ZMQError:  # This side has dialled the connection.
+        return None
+    return _from_hex(key.encode()), domain == LOCAL
 
 
 def _is_readable(source: Any) -> bool:
