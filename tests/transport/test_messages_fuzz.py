@@ -38,7 +38,7 @@ VALID: list[messages.WireMessage] = [
         hello=HELLO, ready=READY, group_version=1, round=2, reports=(REPORT, REPORT)
     ),
     messages.StepProfile(timings=((1, 0.1), (8, 0.2)), fixed_bytes=1, bytes_per_sample=2.0),
-    messages.LinkMeasurements(group_version=1, links=(("b", 1e-4, 1e9),)),
+    messages.LinkMeasurements(peer="bob", links=(("b", 1e-4, 1e9),)),
     messages.GroupFormed(
         group_version=1, round=2, last_valid_round=3, has_restored_state=True, seconds=0.1,
     ),

@@ -42,6 +42,7 @@ from coterie.transport.control.messages import (
     Hello,
     HostReachability,
     IndexMiscounted,
+    Introduction,
     JobRefused,
     LearnerProgress,
     LeaveRequest,
@@ -61,6 +62,7 @@ from coterie.transport.control.messages import (
     ScriptEndedEarly,
     ScriptOutput,
     SendState,
+    SetAside,
     SharedValue,
     StateChunk,
     StateCopied,
@@ -106,7 +108,7 @@ FROM_AGENT: list[WireMessage] = [
     Heartbeat(computing_s=0.25),
     StepProfile(timings=((8, 0.25), (64, 1e-9)), fixed_bytes=4, bytes_per_sample=0.5),
     HostReachability(hosts={"10.0.0.2/0f1e2d3c": True, "10.0.0.3/4b5a6978": False}),
-    LinkMeasurements(group_version=1, links=(("bob", 1e-4, 1.25e8),)),
+    LinkMeasurements(peer="bob", links=(("bob", 1e-4, 1.25e8),)),
     RoundAborted(group_version=1),
     GroupFormed(
         group_version=2, round=17, last_valid_round=19, has_restored_state=True, seconds=0.125
@@ -156,6 +158,8 @@ FROM_COORDINATOR: list[WireMessage] = [
     ProbeHosts(endpoints={"10.0.0.2/0f1e2d3c": "10.0.0.2:4123"}),
     Membership(version=2, members=("ann", "bob"), store_endpoint="10.0.0.1:1", at_once=True),
     ProbeLink(peer="b", contact="10.0.0.2:4123"),
+    Introduction(contact="10.0.0.1:4123"),
+    SetAside(reason="Its connection to b has failed.", retry_s=5.0),
     BLOCK,
     FinishSync(group_version=2),
     Evaluate(group_version=2),
