@@ -7,7 +7,7 @@ import torch
 
 from coterie.errors import JobError, StrategyError, TrainingError
 from coterie.sync.aggregation import Krum, Mean, Median
-from coterie.sync.exchange import Payload, Reduce
+from coterie.sync.exchange import LinkSpeed, Payload, Reduce
 from coterie.types import Message
 from coterie.world import Link
 
@@ -88,12 +88,17 @@ def test_a_member_without_samples_has_no_weight() -> None:
     assert Reduce(weighted="score").weigh(0.25) == 0.25
 
 
-def test_a_ring_is_as_fast_as_its_slowest_link() -> None:
-    assert Reduce().price(DENSE, 3, TRIANGLE) == pytest.approx(4 * 0.2 + 4 / 3 * 10)
+def test_an_all_reduce_is_as_fast_as_its_slowest_link() -> None:
+    assert Reduce().price(DENSE, 3, TRIANGLE) == pytest.approx(2 * 0.2 + 4 / 3 * 10)
+
+
+def test_a_small_all_reduce_takes_one_latency_in_a_group_of_any_size() -> None:
+    link_speed, small = LinkSpeed(latency_s=0.075, bytes_per_s=1e12), Payload(4, summable=True)
+    assert [Reduce().price_at(small, n, link_speed) for n in (2, 64)] == pytest.approx([0.075] * 2)
 
 
 def test_packets_are_gathered() -> None:
-    assert Reduce().price(PACKED, 3, TRIANGLE) == pytest.approx(2 * (0.2 + 10))
+    assert Reduce().price(PACKED, 3, TRIANGLE) == pytest.approx(0.2 + 2 * 10)
 
 
 def test_divisible_packets_are_exchanged_in_parts() -> None:
@@ -105,7 +110,7 @@ def test_divisible_packets_are_exchanged_in_parts() -> None:
 def test_a_sketch_pays_the_latency_of_each_all_reduce() -> None:
     once, thrice = (Payload(900, summable=True, num_sums=num) for num in (1, 3))
     more_s = Reduce().price(thrice, 3, TRIANGLE) - Reduce().price(once, 3, TRIANGLE)
-    assert more_s == pytest.approx(2 * 4 * 0.2)
+    assert more_s == pytest.approx(2 * 2 * 0.2)
 
 
 @pytest.mark.parametrize(

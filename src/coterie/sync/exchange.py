@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, cast
 
+from coterie.all_reduce_cost import choose_all_reduce
 from coterie.errors import JobError, StrategyError, TrainingError
 from coterie.former_names import TRANSPORTS, with_former_arguments, with_former_attributes
 from coterie.sync.aggregation import AggregationRule, Mean
@@ -206,9 +207,9 @@ class Exchange(Transform, abc.ABC):
 class Reduce(Exchange):
     """Give all agents the same combination of their updates, by default the weighted mean.
 
-    Between peers, a dense mean is an all-reduce (Patarasuk and Yuan 2009). Compressed updates are
-    either gathered by all agents, or each agent combines one part of them and sends it to the
-    others, whichever moves fewer bytes.
+    Between peers, a dense mean is an all-reduce. Compressed updates are either gathered by all
+    agents, or each agent combines one part of them and sends it to the others, whichever moves
+    fewer bytes.
 
     Args:
         rule: The aggregation rule, such as `Median()`.
@@ -334,26 +335,28 @@ class Reduce(Exchange):
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Predict the seconds of an exchange from the latency L, the bandwidth B and the size S.
 
-        A ring or an exchange in parts takes 2(n−1)·L + 2(n−1)/n·S/B, and gathering takes (n−1)·(L +
-        S/B), where B is 90 % of the slowest link's bandwidth. A sketch pays the latency for each of
-        its all-reduces. A server takes 2·(L + S/B) at the full bandwidth.
+        An agent sends to all others at once. Gathering takes L + (n−1)·S/B, and an exchange in
+        parts takes 2·L + 2(n−1)/n·S/B, where B is 90 % of the slowest link's bandwidth. An
+        all-reduce takes the shorter of these, and a sketch needs several. A server takes
+        2·(L + S/B) at the full bandwidth.
 
         >>> link_speed = LinkSpeed(latency_s=0.5, bytes_per_s=1000.0)
         >>> Reduce().price_at(Payload(900, summable=True), 2, link_speed)
-        2.0
+        1.5
         >>> Reduce().price_at(Payload(90, summable=False), 2, link_speed)
         0.6
         """
-        latency_s, hops = link_speed.latency_s, num_members - 1
+        latency_s, num_others = link_speed.latency_s, num_members - 1
         if self.transport == "server":
             return 2 * (latency_s + payload.num_bytes / link_speed.bytes_per_s)
         bytes_per_s = P2P_BANDWIDTH_SHARE * link_speed.bytes_per_s
-        transfer_s = payload.num_bytes / bytes_per_s
         if payload.summable:
-            return 2 * hops * (payload.num_sums * latency_s + transfer_s / num_members)
+            sum_bytes = payload.num_bytes / payload.num_sums
+            plan = choose_all_reduce(sum_bytes, num_members, 2 * latency_s, bytes_per_s)
+            return payload.num_sums * plan.seconds
         if payload.in_parts(num_members):
-            return 2 * hops * (latency_s + payload.part_bytes(num_members) / bytes_per_s)
-        return hops * (latency_s + transfer_s)
+            return 2 * (latency_s + num_others * payload.part_bytes(num_members) / bytes_per_s)
+        return latency_s + num_others * payload.num_bytes / bytes_per_s
 
     def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
         """Count the codec's work. An exchange in parts decodes less than gathering does.
