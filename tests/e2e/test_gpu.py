@@ -1,6 +1,6 @@
 """Runs on real GPUs learn what runs on processors learn.
 
-Without a GPU these are skipped, and `tests/support/stand_in_gpu.py` shows what it can.
+Without a GPU these are skipped, and `tests/gpu` shows what an emulated one can.
 """
 
 from __future__ import annotations

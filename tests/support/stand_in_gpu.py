@@ -1,16 +1,13 @@
-"""A GPU made of main memory, for machines without one.
+"""A stand-in for Apple's and Intel's GPUs, which `emulated_cuda` cannot imitate.
 
-Its tensors compute on the CPU, but say that they are on `cuda:0`, and meet tensors of the CPU as
-CUDA's do: with an error, except where one is copied into the other. It has one thread and no
-kernels, so it shows where something was left on the wrong device, and nothing about time.
-It can also be `xpu` or `mps`. It then offers only that backend's functions, and as `mps` it refuses
-float64.
+Its tensors compute on the CPU, but name another device, and raise if they meet tensors of the CPU.
+It offers only its backend's functions, and as `mps` it refuses float64. A test can also replace its
+kernels. It works in one thread, and reports constant memory.
 """
 
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -177,17 +174,6 @@ def _backend_functions(kind: str) -> dict[str, Any]:
         "memory_allocated": lambda device=None: USED_BYTES,
         "max_memory_allocated": lambda device=None: USED_BYTES,
     }
-
-
-def extend_to_new_threads(patch: pytest.MonkeyPatch) -> None:
-    """Let threads that start from now on use the stand-in too."""
-    run = threading.Thread.run
-
-    def run_with_stand_in(thread: threading.Thread) -> None:
-        with _Operations(), _DeviceNames():
-            run(thread)
-
-    patch.setattr(threading.Thread, "run", run_with_stand_in)
 
 
 @contextlib.contextmanager

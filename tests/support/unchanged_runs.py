@@ -21,14 +21,14 @@ THREAD = ("--threads", 1)
 PATIENCE_S = 150
 
 
-def _execute(words, log, variables):
+def _execute(words, log, variables, folder):
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     os.environ.update(variables)
     gc.freeze()  # a collection would copy all the pages of the parent
     os.chdir(log.parent)
-    sys.argv, sys.path[:0] = words, [str(SCRIPTS)]
+    sys.argv, sys.path[:0] = words, [str(folder)]
     run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
     run(words[0], run_name="__main__")
 
@@ -43,7 +43,8 @@ class UnchangedRuns:
 
     def _fork(self, log, *words, **variables):
         log.parent.mkdir(parents=True, exist_ok=True)
-        process = FORKS.Process(target=_execute, args=([*map(str, words)], log, variables))
+        arguments = [*map(str, words)], log, variables, self._script[0].parent
+        process = FORKS.Process(target=_execute, args=arguments)
         process.start()
         return process
 

@@ -10,6 +10,7 @@ import functools
 import json
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -68,6 +69,23 @@ class Devices:
         return cls(**values | {"gpus": tuple(Gpu(**each) for each in values["gpus"])})
 
 
+def has_kernels(capability: tuple[int, int], architectures: Sequence[str]) -> bool:
+    """Return whether code that was compiled for some architectures runs on one of NVIDIA's GPUs.
+
+    Machine code (`sm`) runs only within its generation, and PTX (`compute`) on all later ones.
+
+    >>> [has_kernels(each, ["sm_75", "sm_80", "sm_90a"]) for each in [(6, 1), (8, 9), (12, 0)]]
+    [False, True, False]
+    >>> has_kernels((12, 0), ["compute_90"])
+    True
+    """
+    return any(
+        (int(major), int(minor)) <= capability
+        and (form == "compute" or int(major) == capability[0])
+        for form, major, minor in re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(architectures))
+    )
+
+
 def may_have_gpu() -> bool:
     """Return whether there is a sign of a GPU, without starting its driver."""
     return (
@@ -93,7 +111,8 @@ def find_devices() -> Devices:
         answer = _ask_torch().to_json()
         os.environ[ANSWER_VARIABLE] = f"{question}\n{answer}"
     devices = Devices.from_json(answer)
-    return devices if requested_device() in ("", devices.kind) else Devices(build=devices.build)
+    is_wanted = requested_device() in ("", devices.kind)
+    return devices if is_wanted else replace(devices, kind="cpu", gpus=())
 
 
 def _ask_torch() -> Devices:
@@ -131,9 +150,11 @@ def gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
 def unused_gpu_problem(devices: Devices, nvidia_gpus: Sequence[Gpu]) -> tuple[str, str] | None:
     """Return why PyTorch leaves a GPU of this machine unused and the remedy, or None."""
     is_hidden = any(name in os.environ and not _listed(name) for name in HIDING_VARIABLES)
-    if devices.gpus or is_hidden or requested_device():
+    if (devices.gpus and not devices.problem) or is_hidden or requested_device() == "cpu":
         return None
-    if nvidia_gpus:
+    if devices.gpus:
+        gpu, platform_name = "a GPU", "CUDA"
+    elif nvidia_gpus:
         gpu, platform_name = f"the GPU {nvidia_gpus[0].name}", "CUDA"
     elif devices.is_rocm or any(map(shutil.which, AMD_TOOLS)):
         gpu, platform_name = "AMD's GPU", "ROCm"
@@ -159,10 +180,10 @@ def device_notice(named_device: str = "", num_agents: int | None = None) -> list
     devices = find_devices()
     used = devices.gpus[: num_agents if devices.kind == "cuda" else 1]
     lines = [f"Device: {replace(devices, gpus=used).describe()}"]
-    if not devices.gpus and (problem := unused_gpu_problem(devices, resources.gpus())):
+    if problem := unused_gpu_problem(devices, devices.gpus or resources.gpus()):
         found, remedy = problem
         lines.append(
-            f"warning: {found}. To use it, {remedy}. To keep the CPU without this warning, set "
+            f"warning: {found}. To use it, {remedy}. To use the CPU without this warning, set "
             f"{resources.DEVICE_VARIABLE}=cpu."
         )
     return lines

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.machine.devices import Devices
+from coterie.machine.devices import Devices, has_kernels
 from coterie.machine.host_copies import to_device
 from coterie.machine.memory_limit import own_limit_bytes, peak_resident_bytes
 from coterie.machine.resources import DEVICE_VARIABLE, Gpu, memory_available_bytes, requested_device
@@ -65,8 +65,12 @@ def query_devices() -> Devices:
     if kind not in ("cuda", "xpu"):  # Apple's GPU shares main memory.
         return Devices(kind, (Gpu("Apple GPU" if kind == "mps" else kind, None),))
     backend = _backend(kind)
-    cards = map(backend.get_device_properties, range(backend.device_count()))
-    return Devices(kind, tuple(Gpu(card.name, card.total_memory) for card in cards), build)
+    cards = [*map(backend.get_device_properties, range(backend.device_count()))]
+    gpus, problem = tuple(Gpu(card.name, card.total_memory) for card in cards), ""
+    if build.startswith("CUDA") and (compiled := torch.cuda.get_arch_list()):
+        lacking = [c for c in cards if not has_kernels((c.major, c.minor), compiled)]
+        problem = f"Its build for {build} has no kernels for {lacking[0].name}" if lacking else ""
+    return Devices(kind, gpus, build, problem)
 
 
 def has_float64(device: str | torch.device) -> bool:

@@ -19,7 +19,6 @@ from coterie.tasks.supervised import Supervised
 from coterie.tasks.unsupervised.clusters import KMeans
 from coterie.training.learner import LearnerSetup, ModelLearner
 from tests.agents.conftest import run_on_virtual_clock
-from tests.support.stand_in_gpu import stand_in_gpu
 
 ROWS = torch.randn(40, 8)
 PAIRS = TensorDataset(ROWS, torch.zeros(40, dtype=torch.long))
@@ -69,11 +68,6 @@ def test_each_layer_is_reported_with_its_bytes() -> None:
     assert (first[2], second[2]) == (4 * (8 * 16 + 16), 4 * (16 * 4 + 4))
     assert (first[4], second[4]) == (4 * 16, 4 / 4)  # of a sample; the last hands on a loss
     assert first[3] >= 4 * (8 + 16)  # its inputs and what ReLU left
-
-
-def test_layers_are_measured_on_the_gpu() -> None:
-    with stand_in_gpu():
-        assert [name for name, *_ in measured(learner(body, device="cuda"))] == ["0.0", "1"]
 
 
 def test_forward_and_backward_are_timed_for_each_layer() -> None:

@@ -19,7 +19,6 @@ from coterie.scripts.user_loop import api
 from coterie.scripts.user_loop.gradient_accumulation import AccumulatingLoader
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.micro_batches import MicroBatchWeights
-from tests.support.stand_in_gpu import stand_in_gpu
 
 PAIRS = TensorDataset(torch.eye(4), torch.arange(4))
 
@@ -88,21 +87,6 @@ def test_alone_gradients_are_clipped_before_every_step_from_then_on() -> None:
         optimizer.step()
         norms = [float(p.grad.norm()) for p in model.parameters() if p.grad is not None]
         assert sum(norm**2 for norm in norms) ** 0.5 == pytest.approx(0.5, rel=1e-5)
-
-
-def test_an_optimizer_s_state_follows_the_model_to_the_gpu(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Adagrad's is made with the optimizer, when the model is still on the CPU."""
-    monkeypatch.setattr(api, "best_device", lambda: "cuda")
-    with stand_in_gpu():
-        model = nn.Linear(4, 4)
-        adagrad = torch.optim.Adagrad(model.parameters())
-        _, _, loader = coterie.join().prepare(model, adagrad, DataLoader(PAIRS, batch_size=2))
-        for x, y in loader:
-            nn.functional.cross_entropy(model(x), y).backward()
-            adagrad.step()
-        assert all(state["sum"].is_cuda for state in adagrad.state.values())
 
 
 def test_print_takes_what_python_s_own_takes(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,48 @@
+"""PyTorch's answer decides which GPUs are used, and how much memory they offer."""
+
+import json
+
+import pytest
+import torch
+
+from coterie.machine.devices import device_notice, visible_gpus
+from coterie.machine.memory_limit import agent_memory_bytes
+from coterie.machine.torch_device import device_free_bytes, free_bytes
+
+MIB = 2**20
+WITHOUT_TORCH = """
+import json, subprocess, sys
+from coterie.machine import devices, memory_limit
+gpus = devices.visible_gpus()
+found = [gpus, devices.gpu_environment(gpus[1:]), memory_limit.agent_memory_bytes(None, 2) >> 20]
+child = "from coterie.machine import devices as d; d.QUERY_COMMAND = (); print(*d.visible_gpus())"
+inherited = subprocess.check_output([sys.executable, "-c", child], text=True)
+print(json.dumps([*found, inherited.split(), "torch" in sys.modules]))
+"""
+
+
+@pytest.mark.processes
+def test_rocm_counts_and_only_one_child_imports_torch(gpu, desk):
+    gpu.configure(mib="100 1000 2000", rocm=True)
+    gpu.monkeypatch.setenv("HIP_VISIBLE_DEVICES", "2,1")
+    selection = {"CUDA_VISIBLE_DEVICES": "1", "HIP_VISIBLE_DEVICES": "1"}
+    finished = desk.finish(desk.python("-c", WITHOUT_TORCH))
+    assert json.loads(finished.out) == [["2", "1"], selection, 800, ["2", "1"], False]
+
+
+def test_hidden_and_unused_cards_do_not_limit_the_budget(gpu):
+    gpu.configure(mib="1000 100 2000")
+    assert (visible_gpus(), agent_memory_bytes(None, 1)) == (("0", "1", "2"), 800 * MIB)
+    assert device_notice(num_agents=1) == ["Device: Emulated GPU 1.0 GiB (cuda)"]
+    gpu.monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,0")
+    gpu.configure()
+    assert (visible_gpus(), agent_memory_bytes(None, 4)) == (("2", "0"), 400 * MIB)
+
+
+def test_the_allocator_s_cache_is_free_memory(gpu):
+    gpu.configure(mib=512)
+    gpu.monkeypatch.setenv("COTERIE_MEMORY_BYTES", "256MiB")
+    before = device_free_bytes("cuda"), free_bytes("cuda")
+    torch.empty(128 * MIB, dtype=torch.uint8, device="cuda")
+    assert torch.cuda.memory_reserved() >= 128 * MIB
+    assert (device_free_bytes("cuda"), free_bytes("cuda")) == before

@@ -1,0 +1,55 @@
+"""Every kind of script learns on two GPUs what it learns without Coterie on the CPU."""
+
+import os
+from multiprocessing import forkserver
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from tests.support import unchanged_runs
+
+pytestmark = pytest.mark.processes
+SCRIPTS = Path(__file__).with_name("scripts")
+SHARED, REAL = ("--script-mode", "shared-batches", "--ranks", 2), ("--script-mode", "real-ranks")
+EXACT, FLOAT16, BFLOAT16 = 1e-5, 1e-3, 1e-2
+
+
+class GpuRuns(unchanged_runs.UnchangedRuns):
+    """Gives each agent one GPU, and the plain script none."""
+
+    def __init__(self, folder, script, **options):
+        super().__init__(folder, SCRIPTS / script, **options)
+        libraries = ["transformers.trainer"]
+        unchanged_runs.FORKS.set_forkserver_preload([*unchanged_runs.PRELOADED, *libraries])
+        # These imports would start the driver. The emulated one can still start in a child if it
+        # has found no GPU, which saves each agent several seconds of imports.
+        with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
+            forkserver.ensure_running()
+
+    def _fork(self, log, *words, **variables):
+        gpu = log.stem.removeprefix("agent-") if log.stem.startswith("agent-") else ""
+        return super()._fork(log, *words, CUDA_VISIBLE_DEVICES=gpu, **variables)
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "flags", "tolerance"),
+    [
+        pytest.param("own_loop.py", {}, ["--exact"], FLOAT16, id="own loop"),
+        pytest.param("with_ddp.py", {}, REAL, EXACT, id="real ranks"),
+        pytest.param("with_ddp.py", {}, [*SHARED, "--exact"], EXACT, id="device_ids"),
+        pytest.param("with_ddp.py", {"on_cpu": True}, [*SHARED, "--exact"], EXACT, id="own choice"),
+        pytest.param("with_trainer.py", {}, ["--exact"], FLOAT16, id="Trainer"),
+        pytest.param("with_accelerate.py", {}, ["--exact"], BFLOAT16, id="Accelerate"),
+        pytest.param("with_lightning.py", {}, ["--exact"], FLOAT16, id="Lightning"),
+    ],
+)
+def test_a_script_learns_what_the_cpu_learns(gpu, tmp_path, script, options, flags, tolerance):
+    gpu.configure(mib="512 512")
+    runs = GpuRuns(tmp_path, script, **options)
+    runs.run_plain(num_ranks=2 if script == "with_ddp.py" else 0)
+    runs.run_shared(*flags, num_agents=2)
+    plain, shared = (torch.load(folder / "result.pt") for folder in (runs.plain, runs.shared))
+    assert (plain["device"], shared["device"]) == ("cpu", "cpu" if options else "cuda")
+    torch.testing.assert_close(shared["weights"], plain["weights"], atol=tolerance, rtol=0)

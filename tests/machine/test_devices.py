@@ -1,0 +1,68 @@
+"""A GPU that PyTorch cannot use is reported with the remedy."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.machine import devices, resources, torch_device
+from coterie.machine.devices import Devices, device_notice, find_devices
+from coterie.machine.resources import Gpu
+
+pytestmark = pytest.mark.skipif(torch.accelerator.is_available(), reason="PyTorch has a GPU")
+
+
+@pytest.fixture(autouse=True)
+def _unused_gpu(monkeypatch):
+    monkeypatch.setattr(devices, "may_have_gpu", lambda: True)
+    monkeypatch.setattr(resources, "gpus", lambda: (Gpu("RTX 3060", 12 << 30),))
+    monkeypatch.setattr(torch.version, "cuda", None)
+    monkeypatch.setenv(devices.ANSWER_VARIABLE, "")
+    for name in ("COTERIE_DEVICE", *devices.HIDING_VARIABLES):
+        monkeypatch.delenv(name, raising=False)
+    devices._print_once.cache_clear()
+
+
+def test_training_names_the_device_and_the_unused_gpu(desk):
+    job = desk.job(agents=1, until={"steps": 1})
+    result = CliRunner().invoke(app, ["train", str(job), f"--runs={desk.runs}"])
+    sys.modules.pop("shop", None)
+    assert result.exit_code == 0, result.output
+    assert result.output.startswith("Device: CPU\nwarning: PyTorch is built without CUDA")
+    assert "RTX 3060" in result.output
+    assert devices.INSTALL_PAGE in result.output
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("COTERIE_DEVICE", "cpu"), ("CUDA_VISIBLE_DEVICES", ""), ("CUDA_VISIBLE_DEVICES", "-1")],
+)
+def test_a_gpu_that_the_user_has_excluded_causes_no_warning(monkeypatch, name, value):
+    monkeypatch.setenv(name, value)
+    monkeypatch.setattr(devices, "_ask_torch", Devices)
+    assert device_notice() == ["Device: CPU"]
+
+
+def test_a_driver_that_crashes_the_query_is_quoted(monkeypatch):
+    monkeypatch.delitem(sys.modules, "coterie.machine.torch_device", raising=False)
+    monkeypatch.setattr(devices, "QUERY_COMMAND", (sys.executable, "-c", "exit('no libcuda')"))
+    assert "cannot use the GPU RTX 3060 (no libcuda)" in device_notice()[1]
+
+
+def test_a_gpu_for_which_the_build_has_no_kernels_is_reported(monkeypatch):
+    card = SimpleNamespace(name="GTX 1080", total_memory=8 << 30, major=6, minor=1)
+    monkeypatch.setattr(torch_device, "_available_device", lambda: "cuda")
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: card)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "compute_120"])
+    assert "CUDA 13.0 has no kernels for GTX 1080" in device_notice()[1]
+
+
+def test_a_machine_without_a_sign_of_a_gpu_does_not_ask(monkeypatch):
+    monkeypatch.setattr(devices, "may_have_gpu", lambda: False)
+    monkeypatch.setattr(devices, "_ask_torch", pytest.fail)
+    assert find_devices() == Devices()
