@@ -92,7 +92,7 @@ class Link:
         self.dialed: Connection | None = None
         self._choice = 0
         self._greeted_as = contact  # where the peer was when the connection was chosen
-        self._dial_at_s = self._greet_at_s = self._ping_at_s = 0.0
+        self._dial_at_s = self._greet_at_s = self._ping_at_s = self._awaited_s = 0.0
         self._conversations: dict[int, Conversation] = {}
         self._closed: dict[int, None] = {}  # the latest channels that have ended, in order
         self._notices = deque[bytes]()  # which go before any chunk
@@ -134,6 +134,8 @@ class Link:
 
     def open(self, number: int, peer: str, window_bytes: int) -> Conversation:
         """Return the conversation of a channel, which has ended if it was open before."""
+        if self._is_silent():  # The peer may have given it up, which would end the new channel too.
+            self.replace_connection()
         conversation = self._conversations.get(number)
         if conversation is None or conversation.peer:
             is_reused = conversation is not None or number in self._closed
@@ -243,13 +245,19 @@ class Link:
             self._keep_dialing(now_s)
             self._count_unconnected(elapsed_s)
             return
+        # After an outage, TCP stays silent until its next attempt, so only the wait itself counts.
         is_awaited = any(map(_waits, self._conversations.values()))
-        state = self.connection.tcp_state() if is_awaited else None
-        floor_s = self._socket.channel.silence_s
-        if state is not None and state.silent_s > silence_limit_s(state.round_trip_s, floor_s):
-            self._drop(f"has been silent for {state.silent_s:.0f} s", is_silent=True)
+        self._awaited_s = self._awaited_s + elapsed_s if is_awaited else 0.0
+        if is_awaited and self._is_silent(self._awaited_s):
+            self._drop("has been silent for too long", is_silent=True)
         elif now_s >= self._ping_at_s:
             self.ping()
+
+    def _is_silent(self, max_s: float = math.inf) -> bool:
+        floor_s = self._socket.channel.silence_s
+        if self.connection is None or max_s < floor_s or not (state := self.connection.tcp_state()):
+            return False
+        return min(state.silent_s, max_s) > silence_limit_s(state.round_trip_s, floor_s)
 
     def _keep_dialing(self, now_s: float) -> None:
         if self.is_idle:
