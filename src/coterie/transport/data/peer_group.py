@@ -38,7 +38,12 @@ class PeerGroup:
     def all_reduce(self, vector: Tensor, prepare: Callable[[], object] = lambda: None) -> Work:
         """Sum the members' tensors in place, once `prepare` has returned in the background."""
         vector_N = vector.data.view(-1)
-        return self.start(lambda: (prepare(), self._sums.all_reduce(vector_N)))
+
+        def add() -> None:
+            prepare()
+            self._sums.all_reduce(vector_N)
+
+        return self.start(add)
 
     def all_to_all(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> Work:
         """Send `outgoing[j]` to rank j, and fill `incoming[j]` with what rank j sends."""

@@ -14,6 +14,7 @@ import socket
 import struct
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -28,7 +29,7 @@ from coterie.transport.data import peer_link
 from coterie.transport.data.peer_contacts import Contact
 from coterie.transport.data.peer_link import REQUESTS, RESPONSES, Link, Switchboard
 from coterie.transport.data.peer_socket import MAX_CHUNK_BYTES, Connection, PeerSocket, sender_of
-from coterie.transport.data.peer_streams import Conversation, PeerLost, Target
+from coterie.transport.data.peer_streams import Completions, Conversation, PeerLost, Target
 from coterie.transport.link_probe import LinkEstimate, probe_link
 
 TICK_S = 0.2
@@ -194,7 +195,7 @@ class PeerLinks:
 
     def locked(self, change: Callable[[], T]) -> T:
         """Change the links under their lock, or raise PeerLost if they are closed."""
-        completions = []
+        completions: Completions = []
         try:
             with self._lock:
                 if self._is_closed:
@@ -212,10 +213,11 @@ class PeerLinks:
     def _call(self, change: Callable[[], None]) -> None:
         """Make a rare change, which the thread has to look at."""
         with suppress(PeerLost):
-            self.locked(lambda: (change(), self._wake()))
+            self.locked(change)
+            self._wake()
 
     def _wake(self) -> None:
-        with suppress(BlockingIOError):
+        with suppress(OSError):  # The thread has other bytes to read, or has ended.
             self._waker.send(b"\0")
 
     def _disconnect(self) -> None:
@@ -223,7 +225,7 @@ class PeerLinks:
             link.close_all()
         self._is_closed = True
 
-    def _take_completions(self) -> list[Callable[[], object]]:
+    def _take_completions(self) -> Completions:
         completions = self._board.completions.copy()
         self._board.completions.clear()
         return completions
@@ -256,7 +258,7 @@ class PeerLinks:
         try:
             self.locked(change)
         except PeerLost as error:
-            response.set_exception(error)
+            response.set_exception(error.with_traceback(None))  # It would keep callers' tensors.
         return response
 
     def _serve_requests(self, link: Link, standing: Conversation) -> None:
@@ -397,7 +399,7 @@ class Talk:
         try:
             self._links.locked(change)
         except PeerLost as error:
-            done.set_exception(error)
+            done.set_exception(error.with_traceback(None))
         return done
 
 
@@ -415,19 +417,18 @@ def listen(
                 return
             try:
                 on_message(received.result())
-            except Exception as raised:
-                threading.excepthook(
-                    threading.ExceptHookArgs((type(raised), raised, raised.__traceback__, None))
-                )
+            except Exception:  # Later messages still have to be handled.
+                traceback.print_exc()
             received = receive()
         received.add_done_callback(resume)
 
     resume(receive())
 
 
-def _complete(completions: Iterable[Callable[[], object]]) -> None:
+def _complete(completions: Completions) -> None:
     for complete in completions:
         complete()
+    completions.clear()  # An idle thread must not keep a large buffer alive.
 
 
 def _unpack(request: memoryview) -> list[memoryview]:
