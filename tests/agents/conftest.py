@@ -219,9 +219,7 @@ def stream_answer(value: Any, parts: list[Tensor], total: Any) -> Any:
 def membership(
     version: int, *members: str, at_once: bool = False, **fields: Any
 ) -> messages.Membership:
-    return messages.Membership(
-        version=version, members=members, store_endpoint="", at_once=at_once, **fields
-    )
+    return messages.Membership(version=version, members=members, at_once=at_once, **fields)
 
 
 def block(version: int, first_round: int, stop: int, **fields: Any) -> messages.Block:

@@ -19,7 +19,7 @@ STOP = messages.Stop(reason="enough")
 
 
 def group(version, names, **fields):
-    return messages.Membership(version=version, members=tuple(names), store_endpoint="", **fields)
+    return messages.Membership(version=version, members=tuple(names), **fields)
 
 
 def offer(version, epoch):

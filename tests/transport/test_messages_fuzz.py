@@ -45,7 +45,7 @@ VALID: list[messages.WireMessage] = [
     messages.Scores(round=1, metrics={"accuracy": 0.5}, seconds=0.1),
     messages.StateChunk(ticket=1, file="model", index=0, total=2, blob=b"bytes"),
     messages.Heartbeat(computing_s=2.0),
-    messages.Membership(version=1, members=("a", "b"), store_endpoint="a:1", shapes=((2,),),
+    messages.Membership(version=1, members=("a", "b"), contacts=("a:1", "b:1"), shapes=((2,),),
         names=("w",)),
     messages.Block(
         term=1, first_round=1, data_epoch=0, spans=((0, 8),), shares={"a": 5, "b": 3}, every=1,

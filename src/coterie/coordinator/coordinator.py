@@ -241,9 +241,7 @@ def _apply_event(run: Run, event: Event) -> None:
             progress.issued_strategy = event.get("strategy", progress.issued_strategy)
             progress.epoch_loss = event.get("loss", progress.epoch_loss)
         case "term":
-            membership.group = Membership(
-                version=event["number"], members=tuple(event["members"]), store_endpoint=""
-            )
+            membership.group = Membership(version=event["number"], members=tuple(event["members"]))
             membership.server.is_used = event.get("by_star", membership.server.is_used)
             progress.main_agent = event["members"][0]
         case "reach":

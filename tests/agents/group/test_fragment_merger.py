@@ -42,7 +42,7 @@ class Harness:
     def membership(self, version: int, names: str) -> messages.Membership:
         known = {"names": ("v", "w"), "shapes": ((1,), (1,)), "strategy": self.strategy}
         group = {"members": tuple(names), "is_asynchronous": True, "at_once": version > 1}
-        return messages.Membership(version=version, store_endpoint="", **group, **known)
+        return messages.Membership(version=version, **group, **known)
 
     def receive(self, event: Any) -> None:
         effect = (self.run_loop.throw if isinstance(event, Aborted) else self.run_loop.send)(event)

@@ -39,9 +39,7 @@ class ServerHarness:
         names = members or ("a", "b")
         is_asynchronous = "Push" in self.strategy
         known = {"names": ("w",), "shapes": ((2,),), "is_asynchronous": is_asynchronous}
-        self.receive(
-            messages.Membership(version=version, members=names, store_endpoint="", **known)
-        )
+        self.receive(messages.Membership(version=version, members=names, **known))
 
     def block(self, first: int = 1, num_rounds: int = 2, **shares: int) -> None:
         shares = shares or {"a": 2, "b": 1}
@@ -225,7 +223,7 @@ def test_a_member_that_dies_before_offering_parameters_is_not_waited_for() -> No
 def test_parameters_offered_before_the_first_membership_wait_for_the_others() -> None:
     """The coordinator was restarted too: one member knows this server, but no new membership."""
     harness = AsyncServerHarness()
-    harness.server.group.membership = messages.Membership(version=0, members=(), store_endpoint="")
+    harness.server.group.membership = messages.Membership(version=0, members=())
     harness.offer("a", [1.0, 1.0])
     assert (harness.sent, harness.answers) == ([], [])
     harness.set_membership(3, "a", "b")

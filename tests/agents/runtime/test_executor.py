@@ -88,7 +88,7 @@ class SingleMember:
 
 
 def membership(version: int, at_once: bool = False) -> messages.Membership:
-    return messages.Membership(version=version, members=("a",), store_endpoint="", at_once=at_once)
+    return messages.Membership(version=version, members=("a",), at_once=at_once)
 
 
 BLOCK = messages.Block(

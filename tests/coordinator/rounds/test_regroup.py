@@ -10,14 +10,18 @@ from coterie.transport.control import messages
 ENDLESS = {"epochs": 1e4}
 
 
-def test_members_receive_the_first_members_endpoint(harness):
+def test_members_receive_each_others_contacts(harness):
     h = harness().connect()
     _, term = h.run_until_sent(messages.Membership)
-    assert (term.version, term.members, term.store_endpoint) == (1, ("a", "b", "c"), "a:1")
+    assert (term.version, term.members, term.contacts) == (
+        1,
+        ("a", "b", "c"),
+        ("a:1", "b:1", "c:1"),
+    )
     assert not term.at_once
     h.run_until_sent(messages.Block)
     h.kill("a")
-    assert h.messages_of(messages.Membership)[-1].store_endpoint == "b:1"
+    assert h.messages_of(messages.Membership)[-1].contacts == ("b:1", "c:1")
 
 
 def test_newcomers_join_between_rounds(harness):

@@ -114,7 +114,7 @@ def block(first: int, data_epoch: int = 0) -> messages.Block:
     )
 
 
-MEMBERSHIP = messages.Membership(version=1, members=("agent-0",), store_endpoint="")
+MEMBERSHIP = messages.Membership(version=1, members=("agent-0",))
 STOP = messages.Stop(reason="enough")
 
 
@@ -588,7 +588,7 @@ def trained_state(folder: Path, text: str) -> list[messages.StateChunk]:
 
 
 SAVE = "torch.save(model.state_dict(), sys.argv[2])\n"
-LEFT_OUT = messages.Membership(version=1, members=("agent-1",), store_endpoint="")
+LEFT_OUT = messages.Membership(version=1, members=("agent-1",))
 RANGE_LOOP = LOOP.replace("me.epochs(", "range(")
 
 
@@ -721,7 +721,7 @@ def test_a_script_that_skips_every_partial_batch_is_refused(tmp_path: Path) -> N
 def test_a_member_without_samples_keeps_the_files_of_those_that_trained(tmp_path: Path) -> None:
     path = tmp_path / "average.pt"
     torch.save("trained", path)
-    both = messages.Membership(version=1, members=("agent-1", "agent-0"), store_endpoint="")
+    both = messages.Membership(version=1, members=("agent-1", "agent-0"))
     orders = Orders(both, offer_epoch(0), offer_epoch(1), STOP)
     run(tmp_path, HEAD + LOOP + "torch.save('mine', sys.argv[2])", orders, "1", str(path))
     assert "pass 0 4" not in orders.kinds()

@@ -156,7 +156,9 @@ FROM_COORDINATOR: list[WireMessage] = [
     EndProbe(),
     ProbeSteps(batch_sizes=(8, 64), seconds=0.5),
     ProbeHosts(endpoints={"10.0.0.2/0f1e2d3c": "10.0.0.2:4123"}),
-    Membership(version=2, members=("ann", "bob"), store_endpoint="10.0.0.1:1", at_once=True),
+    Membership(
+        version=2, members=("ann", "bob"), contacts=("10.0.0.1:1", "10.0.0.2:1"), at_once=True
+    ),
     ProbeLink(peer="b", contact="10.0.0.2:4123"),
     Introduction(contact="10.0.0.1:4123"),
     SetAside(reason="Its connection to b has failed.", retry_s=5.0),

@@ -34,7 +34,7 @@ from coterie.transport.data.pipeline import PipelineTransport, schedule_1f1b
 
 DEADLINE_S = 60.0  # bounds a test that hangs; none waits for it otherwise
 HERE = "127.0.0.1"
-NEWS = Membership(version=9, members=("ann",), store_endpoint="", at_once=True)
+NEWS = Membership(version=9, members=("ann",), at_once=True)
 CUTS = {1: (), 2: (3,), 3: (1, 3)}  # where the layers of `make_model` are cut
 
 

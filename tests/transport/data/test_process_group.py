@@ -33,7 +33,7 @@ from coterie.types import Layout, Message, StepContext
 NAMES = ("ann", "bob", "cy")
 DEADLINE_S = 60.0  # bounds a test that hangs; none waits for it otherwise
 HERE = "127.0.0.1"
-NEWS = Membership(version=9, members=("ann",), store_endpoint="", at_once=True)
+NEWS = Membership(version=9, members=("ann",), at_once=True)
 
 
 class ObservedInbox(Inbox):

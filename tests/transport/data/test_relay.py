@@ -44,7 +44,7 @@ from coterie.transport.data.relay_window import MAX_WINDOW, WINDOW
 
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise
 KEYS, OTHER = CoordinatorKeys.make(), CoordinatorKeys.make()
-NEWS = Membership(version=9, members=("ann",), store_endpoint="", at_once=True)
+NEWS = Membership(version=9, members=("ann",), at_once=True)
 NAMES = ("ann", "bob", "cid", "dan")
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8]
 

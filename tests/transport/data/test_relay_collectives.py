@@ -20,7 +20,7 @@ from coterie.transport.data.relay import RelayCollectives
 NAMES = ("ann", "bob", "cid")
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise
 ROWS_MN = torch.randn(3, 7, generator=torch.Generator().manual_seed(0))
-NEWS = Membership(version=9, members=("ann",), store_endpoint="", at_once=True)
+NEWS = Membership(version=9, members=("ann",), at_once=True)
 
 
 class InstantTransport(RelayCollectives):

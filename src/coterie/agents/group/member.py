@@ -99,9 +99,7 @@ class GroupMember:
     name: str
     learner: ModelLearner
     committed_round: int = 0
-    membership: Membership = field(
-        default_factory=lambda: Membership(version=0, members=(), store_endpoint="")
-    )
+    membership: Membership = field(default_factory=lambda: Membership(version=0, members=()))
     strategy: Strategy | None = None
     memory: tuple[Any, ...] = ()
     global_params_N: Tensor | None = None  # None if gradients are exchanged

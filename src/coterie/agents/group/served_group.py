@@ -30,9 +30,7 @@ ANSWER_TIMEOUT_S = 30.0  # of silence before a request is repeated; it doubles e
 class ServedGroup:
     """The group's membership, strategy and leases."""
 
-    membership: Membership = field(
-        default_factory=lambda: Membership(version=0, members=(), store_endpoint="")
-    )
+    membership: Membership = field(default_factory=lambda: Membership(version=0, members=()))
     strategy: Strategy | None = None
     leases: dict[int, Mapping[str, Lease]] = field(default_factory=dict)  # by round not yet closed
     newest_round: int = 0  # the newest round that was leased

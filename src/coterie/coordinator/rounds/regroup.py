@@ -95,15 +95,12 @@ def _next_group(
     membership, layout = run.membership, run.layout
     server = membership.server.hello if membership.server.is_used else None
     hellos = [membership.members[name].hello for name in members]
-    endpoints = [hello.endpoint for hello in hellos[:2]]
     strategy_text = run.progress.issued_strategy
     if run.planning.is_asynchronous:  # agents need it to pull before the first block
         strategy_text = repr(run.planning.strategy)
     return messages.Membership(
         version=membership.group.version + 1,
         members=tuple(members),
-        store_endpoint=endpoints[0],
-        spare_store_endpoint=endpoints[1] if len(endpoints) > 1 else "",
         contacts=tuple(hello.endpoint for hello in hellos),
         devices=tuple(hello.device for hello in hellos),
         server_address=server.endpoint if server else "",

@@ -127,7 +127,7 @@ class GroupMembership(AgentRegistry):
         self.has_warned_of_nccl = False
         self.is_reconnecting = False  # the coordinator has restarted, and waits for its agents
 
-        self.group = Membership(version=0, members=(), store_endpoint="")
+        self.group = Membership(version=0, members=())
         self.group_acks: dict[str, GroupFormed] = {}  # by member that has joined the group
         self.up_to_date: set[str] = set()  # members that hold the newest parameters
         self.is_aborted = False  # a member was lost, or a synchronisation was aborted

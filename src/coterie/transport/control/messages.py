@@ -103,7 +103,7 @@ class Hello(WireMessage):
     cores: Positive
     memory_bytes: Count
     device: str
-    endpoint: Endpoint  # where the agent's address store or the parameter server listens
+    endpoint: Endpoint  # where the agent's links or the parameter server listen
     torch_version: str = ""
     machine_id: str = ""  # tells apart machines in separate networks that share an address
     version: str = ""  # Coterie's version
@@ -409,7 +409,7 @@ class ProbeHosts(WireMessage):
     """Asks an agent to test whether it can connect to these hosts."""
 
     kind: Literal["probe-hosts"] = "probe-hosts"
-    endpoints: dict[str, str]  # the address store of each host
+    endpoints: dict[str, str]  # the contact of one agent on each host
 
 
 class Membership(WireMessage):
@@ -418,8 +418,6 @@ class Membership(WireMessage):
     kind: Literal["membership"] = "membership"
     version: int
     members: tuple[str, ...]
-    store_endpoint: str = ""
-    spare_store_endpoint: str = ""  # the second agent's, in case the first one dies
     contacts: tuple[str, ...] = ()  # each agent's current endpoint
     devices: tuple[str, ...] = ()  # each agent's device, as in `Hello`
     server_address: str = ""  # set if the group uses the parameter server
