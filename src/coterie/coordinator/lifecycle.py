@@ -61,11 +61,12 @@ from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, JoinError, StrategyError, TrainingError
 from coterie.planner.listing import format_names
 from coterie.runs.log import events
+from coterie.transport.connection.silence import silence_limit_s
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 
 COMPARISON_FRACTIONS = (0.0, 0.2, 0.6, 0.8)  # the points of the run at which baselines are measured
-RECONNECT_TIMEOUT_S = 5.0  # a restarted coordinator gives up on agents that are silent this long
+RECONNECT_TIMEOUT_S = 5.0  # and some round trips, until a restarted coordinator gives up on agents
 PROBE_GRACE_S = 0.5  # extra probing time for agents that are almost as fast as the first
 GOODBYE_TIMEOUT_S = 3.0
 
@@ -198,11 +199,13 @@ def reconnect_members(run: Run) -> Steps:
         return (awaited - membership.members.keys()) | server
 
     # An interrupted run also waits, because its agents hold the state that it must save.
-    yield Wait(lambda: not missing(), "agents to reconnect", missing, timeout_s=RECONNECT_TIMEOUT_S)
+    latency_s = max((link.latency_s for link in run.measurements.links.values()), default=0.0)
+    timeout_s = silence_limit_s(2 * latency_s, RECONNECT_TIMEOUT_S)
+    yield Wait(lambda: not missing(), "agents to reconnect", missing, timeout_s=timeout_s)
     membership.is_reconnecting, membership.up_to_date = False, with_state()
     membership.survey.is_active = True
     if membership.server.is_missing and SERVER not in membership.reported_dead:
-        replace_server(run, f"not connected within {RECONNECT_TIMEOUT_S:.0f} s")
+        replace_server(run, f"not connected within {timeout_s:.0f} s")
     if was_finished(run):
         return
     rounds = (membership.members[name].last_round for name in membership.up_to_date)
@@ -213,7 +216,7 @@ def reconnect_members(run: Run) -> Steps:
         run.is_model_lost = True
         raise TrainingError(
             f"No agent that holds round {ledger.committed} reconnected within "
-            f"{RECONNECT_TIMEOUT_S:g} s (agents with a model: "
+            f"{timeout_s:.0f} s (agents with a model: "
             f"{', '.join(sorted(membership.up_to_date)) or 'none'}). Resume from a checkpoint."
         )
     membership.abort("the coordinator was restarted")

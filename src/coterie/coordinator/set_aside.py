@@ -12,9 +12,12 @@ MAX_FRUITLESS_ABORTS = 3  # without a committed round in between, after which an
 
 
 def is_replaceable(run: Run, name: str) -> bool:
-    """Return whether another agent of the group also holds the parameters."""
-    membership = run.membership
-    if name not in membership.group.members or not run.has_begun or run.is_ending:
+    """Return whether another agent of the group also holds the parameters.
+
+    Before the first plan, the run waits for the agents that it has started itself.
+    """
+    membership, is_awaited = run.membership, not (run.has_begun or run.is_remote(name))
+    if name not in membership.group.members or is_awaited or run.is_ending:
         return False
     return any(
         other in membership.members and other in membership.up_to_date

@@ -45,7 +45,7 @@ def test_two_agents_that_cannot_connect_need_a_server(harness):
         "The agents use a parameter server, because some cannot connect to each other (a and b)."
     )
     assert reason in decision["reasons"]
-    assert [e["silent"] for e in h.events_of("reach")] == [["b"], ["a"]]
+    assert [e["silent"] for e in h.events_of("reach")] == [["a"]]
     h.run_to_end()
     assert h.run.failure == ""
     assert h.times_trained() == {epoch: {1} for epoch in range(3)}

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 import torch
+from torch.utils.data import TensorDataset
 
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.log.audit import audit
+from coterie.tasks.supervised import Supervised
+from coterie.training.learner import LearnerSetup
 from coterie.transport.control import messages
-from tests.engines.conftest import NUM_TRAIN, job, setup, world
+from coterie.world import Device, Link, World
+from tests.engines.conftest import NUM_TRAIN, adam, job, setup, world
 
 STRATEGIES = [
     *("all-reduce", "parameter-server", "asynchronous(2)", "trimmed-mean(2)", "auto", "diloco(2)"),
@@ -135,3 +140,41 @@ def test_a_group_that_only_waits_is_formed_again():
 
     run = Lossy("all-reduce", []).check()
     assert "no agent has computed or sent anything" in run.of("warning")[0]["text"]
+
+
+@pytest.mark.parametrize("num_agents", [8, pytest.param(64, marks=pytest.mark.long)])
+def test_a_group_is_formed_again_within_four_round_trips(num_agents):
+    latency_s, names = 0.075, [f"pc-{number}" for number in range(num_agents + 1)]
+
+    class Far(Simulation):
+        def _control_latency_s(self, name):
+            return latency_s
+
+        def _send_to_agent(self, name, message):
+            if isinstance(message, messages.Block) and message.term == 1:
+                self._inject_fault(Fault(names[-1], self._now_s))
+            elif isinstance(message, messages.Block):
+                self.coordinator.run.is_done = True
+            super()._send_to_agent(name, message)
+
+    devices = tuple(Device(name, 0.001, 0.001, 10**6) for name in sorted(names))
+    links = tuple(Link(a.name, b.name, latency_s, 1.25e7) for a, b in combinations(devices, 2))
+    given = job("all-reduce", batch=2 * len(names), agents={"use_all": True})
+    inputs = torch.zeros(1000, 4)
+    task = Supervised(
+        "t",
+        lambda: torch.nn.Linear(4, 3),
+        *[TensorDataset(inputs, inputs[:, :3])] * 2,
+        loss=torch.nn.MSELoss(),
+    )
+    with torch.random.fork_rng(devices=[]):
+        events = (
+            Far(given, LearnerSetup(task, adam), World(devices, links, given.batch, 1000))
+            .run()
+            .events
+        )
+    last = {event["kind"]: event for event in events}
+    assert len(last["term"]["members"]) == num_agents
+    # The agents get their next block half a round trip after it is logged.
+    num_round_trips = (last["block"]["time_s"] - last["term"]["time_s"]) / (2 * latency_s) + 0.5
+    assert num_round_trips <= 4

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from queue import SimpleQueue
@@ -31,7 +30,7 @@ class LinkProber:
     def __init__(self, send: Callable[[WireMessage], None], dial: Dial, measure: Measure) -> None:
         self._send, self._dial, self._measure = send, dial, measure
         self._orders = SimpleQueue[ProbeHosts | ProbeLink | None]()
-        self._echoes = deque[tuple[str, Future[None]]]()  # open ones, by their file names
+        self._echoes = dict[str, Future[None]]()  # open ones, by their file names
         self._num_echoes = 0
         self._lock = threading.Lock()
         threading.Thread(target=self._respond_to_all, name="links", daemon=True).start()
@@ -44,15 +43,15 @@ class LinkProber:
         if not isinstance(message, StateChunk) or message.ticket != ECHO_TICKET:
             return False
         with self._lock:
-            if self._echoes and self._echoes[0][0] == message.file:
-                self._echoes.popleft()[1].set_result(None)
+            if (future := self._echoes.pop(message.file, None)) is not None:
+                future.set_result(None)
         return True
 
     def abort(self) -> None:
         """End a measurement of the link to the coordinator, whose echoes may have been lost."""
         with self._lock:
             while self._echoes:
-                self._echoes.popleft()[1].set_exception(Aborted("an echo was lost"))
+                self._echoes.popitem()[1].set_exception(Aborted("an echo was lost"))
 
     def close(self) -> None:
         self.abort()
@@ -69,7 +68,7 @@ class LinkProber:
         peer = order.peer
         try:
             link = probe_link(self._echo) if peer == SERVER else self._measure(peer, order.contact)
-        except Aborted:
+        except (Aborted, OSError):
             return LinkMeasurements(peer=peer, links=())
         return LinkMeasurements(peer=peer, links=((peer, link.round_trip_s / 2, link.bytes_per_s),))
 
@@ -77,7 +76,7 @@ class LinkProber:
         self._num_echoes += 1
         file, future = str(self._num_echoes), Future[None]()
         with self._lock:
-            self._echoes.append((file, future))
+            self._echoes[file] = future
         self._send(
             StateChunk(ticket=ECHO_TICKET, file=file, index=0, total=1, blob=bytes(num_bytes))
         )
