@@ -192,7 +192,7 @@ def join(
         if options.is_guest:
             join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
         elif options.all_gpus and len(gpus := visible_gpus()) > 1:
-            _join_with_gpus(endpoint, _read_key(key), _choose_name(name), options, gpus)
+            _join_with_gpus(endpoint, _read_key(key), name, options, gpus)
         else:
             _join_as_agent(endpoint, key, name, options, beside)
 
@@ -246,11 +246,11 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
 
 
 def _join_with_gpus(
-    endpoint: str, key: Path | JoinKey, name: str, options: LendOptions, gpus: Sequence[str]
+    endpoint: str, key: Path | JoinKey, name: str | None, options: LendOptions, gpus: Sequence[str]
 ) -> None:
     from coterie.launch.gpu_agents import join_with_gpus
 
-    _check_access(endpoint, key, name, options.wait)
+    name = _check_access(endpoint, key, _choose_name(name), options.wait, name is None)
     threads = options.threads or max(1, int(granted_cores()) // len(gpus))
     arguments = replace(options, all_gpus=False, threads=threads).agent_arguments()
     if exit_code := join_with_gpus([endpoint, *arguments], key, name, gpus):

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import load_file
 
 from coterie.config.installed import require_package
@@ -27,6 +28,8 @@ from coterie.machine.torch_device import fork_random_state
 COMPUTED = (".num_batches_tracked", ".position_ids", ".relative_position_index")
 # These replace masked inputs during training, and have no effect on predictions.
 MASK_EMBEDDINGS = (".masked_spec_embed", ".mask_token")
+# transformers subtracts 1.2 GiB from the size of a GPU, and fails if the result is negative.
+MIN_DIRECT_BYTES = 2 << 30
 
 _logger = logging.getLogger("transformers.modeling_utils")
 
@@ -53,8 +56,7 @@ def load_model(
     Raises:
         JobError: If the model cannot be loaded, or a weight is missing or has the wrong shape.
     """
-    # This spares main memory a copy of the model. transformers needs Accelerate for it.
-    if device.startswith("cuda") and importlib.util.find_spec("accelerate"):
+    if _loads_directly(device):
         options["device_map"] = device
     model, report = read_model(_model_class(source, auto_class), source, **options)
     if Path(source, ADAPTER_FILE).is_file():
@@ -69,6 +71,13 @@ def load_model(
         text = "%s does not use %d of the tensors in %s, such as %s."
         _logger.warning(text, type(model).__name__, len(unused), source, min(unused))
     return model.eval() if device == "cpu" or "device_map" in options else model.to(device).eval()
+
+
+def _loads_directly(device: str) -> bool:
+    """Return whether transformers can load onto a device, without a copy in main memory."""
+    if not device.startswith("cuda") or not importlib.util.find_spec("accelerate"):
+        return False
+    return bool(torch.cuda.get_device_properties(device).total_memory >= MIN_DIRECT_BYTES)
 
 
 def read_model(model_class: Any, source: str | Path, **options: Any) -> tuple[Any, dict[str, Any]]:
