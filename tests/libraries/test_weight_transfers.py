@@ -143,7 +143,9 @@ async def training_stage(source, link):
 
 async def generation_stage(source, link):
     weights = GenerationWeights.open(source, base_source(source), "best")
-    await weights.load(link.agent(source), SimpleNamespace(shard=weights.size.whole, bits=32))
+    agent, stage = link.agent(source), SimpleNamespace(shard=weights.size.whole, bits=32)
+    await weights.provide(agent, stage)
+    await weights.load(agent, stage)
     if weights.adapter is None:
         check_cached_tensors(source)
     else:

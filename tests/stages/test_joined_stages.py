@@ -2,9 +2,11 @@
 
 import asyncio
 from dataclasses import replace
+from itertools import combinations
 
 import pytest
 
+from coterie.coordinator.state import back_off
 from coterie.launch.choose_trainer import launch
 from coterie.runs.log.event_log import StoredEvents
 from coterie.stages import pool
@@ -28,7 +30,7 @@ def on_one_device(tmp_path_factory):
 
 @pytest.fixture
 def joined(monkeypatch):
-    monkeypatch.setattr(pool, "FIRST_RETRY_S", 600.0)
+    monkeypatch.setattr(back_off, "FIRST_WAIT_S", 600.0)
     monkeypatch.setattr("gc.collect", lambda: None)  # slow beside thousands of tests
     threads = use_threads(monkeypatch)
     threads.network = Network()
@@ -41,11 +43,11 @@ def test_stages_train_alike_when_their_direct_links_break(joined, on_one_device,
     def break_links(pair):
         if next(num_sent) == 8:
             assert not network.relayed_bytes
-            network.blocked.update(network.direct_bytes)
+            network.blocked.update(map(frozenset, combinations(network.receivers, 2)))
 
     network.on_send = break_links
     result = train(tmp_path, SPLIT, until=UNTIL)
-    assert len(network.blocked) == len(network.relayed_bytes) == 3
+    assert len(network.relayed_bytes) == 3
     assert result.summary["kills_survived"] == 0
     assert_same(result, on_one_device)
     *_, last = decisions = events_of(result, "decision")
@@ -66,7 +68,7 @@ def test_a_machine_that_fails_is_set_aside_and_told(joined, on_one_device, tmp_p
 
 
 def test_a_run_waits_for_its_only_machine_and_tries_it_again(joined, tmp_path, monkeypatch):
-    monkeypatch.setattr(pool, "FIRST_RETRY_S", 0.01)
+    monkeypatch.setattr(back_off, "FIRST_WAIT_S", 0.01)
     monkeypatch.setattr(pool.AgentPool, "_try_again", retry_when_awaited(awaited := []))
     joined.faults = {("load", n): lambda name: [FULL_DISK] for n in (1, 2)}
     job = job_of({**POINTS, "blocks": ".", "stages": 1}, until={"steps": 1})

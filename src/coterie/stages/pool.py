@@ -7,13 +7,14 @@ background, and an agent that fails is set aside for a while.
 from __future__ import annotations
 
 import asyncio
-import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from coterie.coordinator.state.back_off import MAX_WAIT_S, BackOff
 from coterie.model_split import StageMachine
 from coterie.stages.concurrency import cancel, run_all
 from coterie.stages.remote_agent import RemoteAgent as RemoteAgent
@@ -27,7 +28,6 @@ from coterie.transport.fetch.files import Offers
 if TYPE_CHECKING:
     from coterie.stages.worker import Services, StageContext
 
-FIRST_RETRY_S, MAX_RETRY_S = 10.0, 600.0
 MAX_NAMED_LOSSES = 4
 OnChange = Callable[[str, str, str], object]  # gets an agent's name, its state and the reason
 Result = TypeVar("Result")
@@ -36,15 +36,6 @@ Result = TypeVar("Result")
 def only_losses(on_change: OnChange) -> OnChange:
     """Pass on only losses, for a caller that reports an agent once it has loaded the model."""
     return lambda name, state, reason: state == "lost" and on_change(name, state, reason)
-
-
-def retry_pause_s(last_pause_s: float, since_s: float) -> float:
-    """Return how long an agent is set aside, given its last pause and the time since that began.
-
-    >>> retry_pause_s(10.0, 12.0), retry_pause_s(400.0, 410.0), retry_pause_s(600.0, 7200.0)
-    (20.0, 600.0, 10.0)
-    """
-    return FIRST_RETRY_S if since_s > 2 * MAX_RETRY_S else min(2 * last_pause_s, MAX_RETRY_S)
 
 
 def in_process_agent(
@@ -82,7 +73,7 @@ class AgentPool:
         self._measured: dict[str, RemoteAgent] = {}  # the last connection that was usable
         self._new: set[RemoteAgent] = set()  # whose measurement has not begun
         self._failures: dict[RemoteAgent, StageFailed] = {}  # of those that are set aside
-        self._pauses_s: dict[str, tuple[float, float]] = {}  # the last one's length and start
+        self._back_offs = defaultdict[str, BackOff](BackOff)
         self._losses: dict[asyncio.Future[str], Collection[RemoteAgent]] = {}  # that are awaited
         self._measuring: set[asyncio.Task[None]] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -220,9 +211,10 @@ class AgentPool:
         if (agent := self.agents.get(failure.name)) is None or agent in self._failures:
             return
         now_s = asyncio.get_running_loop().time()
-        last_pause_s, began_s = self._pauses_s.get(agent.name, (0.0, -math.inf))
-        pause_s = retry_pause_s(last_pause_s, now_s - began_s)
-        self._failures[agent], self._pauses_s[agent.name] = failure, (pause_s, now_s)
+        back_off, self._failures[agent] = self._back_offs[agent.name], failure
+        pause_s = back_off.add_failure(now_s, failure.reason, is_lasting=True)
+        # The next attempt may fail only after a long download, which must not count as work.
+        back_off.working_since_s = now_s + pause_s + MAX_WAIT_S
         text = f"{failure.reason.rstrip('.')}. It is set aside, and tried again in {pause_s:g} s."
         self._on_change(agent.name, "lost", text)
         self.tell(agent, f"{agent.name} failed: {text}")

@@ -18,6 +18,7 @@ from coterie.transport.data.calls import CallLost
 from coterie.transport.link_probe import LinkEstimate
 
 MAX_PROBED_PEERS = 3  # of a newcomer, because each probe of a bandwidth can take seconds
+SETTLE_S = 5.0  # Links often break or heal together, which needs only one new plan.
 REPLAN_FACTOR = 2.0  # by which a bandwidth has to change
 
 
@@ -36,6 +37,7 @@ class Routes:
     def __init__(self, on_change: Callable[[], object]) -> None:
         self.num_changes, self.last_change = 0, ""
         self._on_change = on_change
+        self._reporting: asyncio.TimerHandle | None = None
         self._contacts: dict[RemoteAgent, str] = {}
         self._routes: dict[frozenset[RemoteAgent], _Route] = {}
         self._probing = asyncio.Lock()  # Probes would otherwise share a link.
@@ -106,7 +108,9 @@ class Routes:
 
     def _report(self, change: str) -> None:
         self.num_changes, self.last_change = self.num_changes + 1, change
-        self._on_change()
+        if self._reporting is not None:
+            self._reporting.cancel()
+        self._reporting = asyncio.get_running_loop().call_later(SETTLE_S, self._on_change)
 
 
 async def _introduce(
