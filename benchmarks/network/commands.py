@@ -105,7 +105,7 @@ def tokens() -> Iterator[dict[str, Any]]:
     with isolated_bed(distant_hosts(4)) as bed:
         write_model(bed.folder(FIRST) / "model", num_layers=3, width=32)
         server, *_ = start(bed, "coterie serve model --invite --agents 0 --stages 3")
-        expect(server, r"(?s)(?=.*Serving model)(?=.*3 stages)")
+        expect(server, r"(?s)(?=.*Serving model)(?=.*plan is a split into 3)")
         token_times_s(bed)  # The first response opens connections and warms up the stages.
         token_s = median(later - earlier for earlier, later in pairwise(token_times_s(bed)))
         trip_s = round_trip_s(bed, WORKERS[0], FIRST)
