@@ -217,8 +217,9 @@ class Serving(Workload):
 
     def _prepare(self) -> str:
         self.bed.shell(FIRST, "coterie train job.yaml --set until.epochs=1 --set batch=32")
-        options = f"--stages {NUM_STAGES}" if self.is_split else ""
-        return f"coterie serve toy --invite --max-batch 1 {options}"
+        # With batches, one replica could take all requests.
+        options = f"--stages {NUM_STAGES}" if self.is_split else "--max-batch 1"
+        return f"coterie serve toy --invite {options}"
 
     def _watch_activity(self) -> Callable[[], set[str]]:
         time.sleep(POLL_S)  # Responses that were under way at a fault prove nothing.
