@@ -19,7 +19,7 @@ from coterie.transport.fetch.broker import FetchBroker
 
 POLL_S = 1.0
 # A restarted machine may be back before the pings have found its earlier connection dead.
-NAME_WAIT_S = 2 * PING_S + CALLS.unresponsive_s
+NAME_WAIT_S = 2 * PING_S + CALLS.local_unresponsive_s
 
 
 class ReplicaAdmission:

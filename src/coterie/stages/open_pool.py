@@ -85,7 +85,7 @@ async def open_pool(settings: PoolSettings, on_change: OnChange) -> AsyncIterato
             last.callback(throttle.close)
         stack.push_async_exit(members.close)  # while the port can still forward its goodbye
         offer = {**settings.full_offer(members.server.address), "pool_id": members.pool_id}
-        admission = _admit(settings, offer, members.pool)
+        admission = _admit(settings, offer, members.pool, members.server.forwarded_address)
         last.push_async_callback(asyncio.to_thread, admission.close)
         key = settings.keys.join_key
         if settings.listen is not None:
@@ -185,7 +185,9 @@ def _commands(
     return share_machine(commands, settings.device)
 
 
-def _admit(settings: PoolSettings, offer: dict[str, Any], pool: AgentPool) -> ReplicaAdmission:
+def _admit(
+    settings: PoolSettings, offer: dict[str, Any], pool: AgentPool, call_address: str
+) -> ReplicaAdmission:
     """Open the pool's port. Without `listen`, only local agents use it, to fetch files."""
     is_public = settings.listen is not None
     code = read_sources(settings.job) if settings.job and is_public else {}
@@ -197,7 +199,7 @@ def _admit(settings: PoolSettings, offer: dict[str, Any], pool: AgentPool) -> Re
         return name in settings.local_names or name in pool.agents
 
     listen = settings.listen or f"{LOOPBACK}:0"
-    admission = ReplicaAdmission(listen, settings.keys, welcome, offer["address"], is_taken)
+    admission = ReplicaAdmission(listen, settings.keys, welcome, call_address, is_taken)
     pool.endpoint = admission.endpoint
     admission.broker.provide(WEIGHT_BLOCKS, pool.offered_block)
     ModelProvider(admission.broker, models)

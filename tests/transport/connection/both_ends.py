@@ -1,7 +1,9 @@
 """A run or an agent that uses every channel. The agent prints a line for each response."""
 
 import asyncio
+import ctypes
 import json
+import signal
 import socket
 import sys
 import threading
@@ -26,7 +28,7 @@ from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.client import FetchClient
 
 CHANNELS = ("control", "fetch", "relay", "calls")
-PAUSE_S = 0.2
+PAUSE_S, BUSY_S = 0.2, 14
 
 
 def say(text):
@@ -49,7 +51,7 @@ async def run(listen):
     relay = RelayServer([keys.join_key.agent_public], Inbox())
     calls = CallServer(admission, lambda name, _: names.add(name), lambda n: say(f"lost {n}"))
     control.port_forwarder.forward(RELAY, relay.address)
-    control.port_forwarder.forward(CALLS, calls.address)
+    control.port_forwarder.forward(CALLS, calls.forwarded_address)
 
     def respond():
         control.wait(1.0, wakeup)
@@ -99,7 +101,13 @@ async def agent(endpoint, text, relay_address, calls_address):
     await CallAnswerer(calls_address, key, name, forwarder=endpoint).run(answer)
 
 
+def hold_the_interpreter_lock(number, frame):
+    ctypes.PyDLL(None).sleep(BUSY_S)
+    say("idle")
+
+
 if __name__ == "__main__":
+    signal.signal(signal.SIGUSR1, hold_the_interpreter_lock)
     try:
         asyncio.run({"run": run, "agent": agent}[sys.argv[1]](*sys.argv[2:]))
     except JoinError as error:

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import signal
 import sys
 import time
 from pathlib import Path
@@ -94,3 +95,15 @@ def test_a_wrong_address_fails_although_the_run_is_advertised(bed):
     _, offer = start_run(bed)
     agent = start_agent(bed, offer, at=bed.address_of("other"))
     assert agent.expect("No coordinator that knows this key", DEADLINE_S), agent.text()
+
+
+def test_a_busy_process_is_not_silent(bed):
+    run, offer = start_run(bed)
+    agent = start_agent(bed, offer)
+    for busy in (agent, run):
+        assert_works(agent)
+        busy.process.send_signal(signal.SIGUSR1)
+        assert busy.expect("idle", DEADLINE_S)
+    assert_works(agent)
+    assert "lost" not in run.text()
+    assert "control 2" not in agent.text()

@@ -19,6 +19,9 @@ class Channel:
     # How long no whole frame may arrive, not even a response to a ping. This finds a suspended
     # process, a dead tunnel, and a dead link on a system whose kernel does not report silence.
     unresponsive_s: float = 30.0
+    # The same within one machine. It can be shorter, because no Python thread forwards the pings,
+    # so a call that holds the interpreter lock does not delay them.
+    local_unresponsive_s: float = 30.0
     # A client concludes that its run has ended once the run's port has refused for this long.
     refused_s: float = 60.0
     # How much the kernel may queue in front of an urgent message. Unlike a small send buffer,
@@ -32,6 +35,6 @@ FETCH = Channel("fetch", 1 << 19)
 RELAY = Channel("relay", 1 << 20)
 # A whole pipeline waits for a lost callee, and can go on without it. A restarted server may load
 # its model before it listens.
-CALLS = Channel("calls", 1 << 19, silence_s=2.5, unresponsive_s=10.0, refused_s=120.0)
+CALLS = Channel("calls", 1 << 19, silence_s=2.5, local_unresponsive_s=10.0, refused_s=120.0)
 
 SERVICES = {channel.service: channel for channel in (FETCH, RELAY, CALLS)}

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
+from coterie.machine.addresses import split_host_port
 from coterie.transport.connection.channels import Channel
 from coterie.transport.connection.shutdown import terminate
 from coterie.transport.connection.silence import PING_S
@@ -83,15 +84,24 @@ class Listener:
         is_known: Callable[[bytes], bool],
         **options: int,
     ) -> None:
-        self._context = context
+        self._context, self._channel = context, channel
         self._authenticator = admit_keys(context, is_known)
         self.socket = make_socket(context, zmq.ROUTER, channel)
         self.socket.curve_server, self.socket.curve_secretkey = True, secret
         self.socket.router_handover = True
         for name, value in options.items():  # Connections ignore options that are set after this.
             setattr(self.socket, name, value)
-        self.port: int = self.socket.bind_to_random_port(f"tcp://{LOOPBACK}")
-        self.address = f"{LOOPBACK}:{self.port}#{zmq.curve_public(secret).decode()}"
+        self._public = zmq.curve_public(secret).decode()
+        self.address = self._bind()  # host:port#key
+        self.port = split_host_port(self.address)[1]
+
+    def bind_local(self) -> str:
+        """Return a second address, for clients that connect without the port forwarder."""
+        self.socket.heartbeat_timeout = int(1000 * self._channel.local_unresponsive_s)
+        return self._bind()
+
+    def _bind(self) -> str:
+        return f"{LOOPBACK}:{self.socket.bind_to_random_port(f'tcp://{LOOPBACK}')}#{self._public}"
 
     def close(self, delivers: bool = True) -> None:
         """Close the port and the context, by default after sending what is queued."""

@@ -259,14 +259,17 @@ async def _first_to_end(
     copies: list[asyncio.Future[None]], client: socket.socket, floor_s: float
 ) -> set[asyncio.Future[None]]:
     """Wait for a copy to end. Return none if the client has fallen silent."""
-    remaining_s = PING_S
+    timeout_s, was_silent = PING_S, False
     while True:
-        timeout_s = min(max(remaining_s, RETRY_S), STALL_TIMEOUT_S)
         done, _ = await asyncio.wait(copies, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        state, was_silent = None if done else read_tcp_state(client), remaining_s < 0
+        state = None if done else read_tcp_state(client)
         remaining_s = math.inf if state is None else state.remaining_s(floor_s)
-        if done or (was_silent and remaining_s < 0):  # This process may have been too busy to ping.
+        if done or (was_silent and remaining_s < 0):
             return done
+        # This process may have been too busy to forward pings, so they get one more round trip.
+        was_silent = remaining_s < 0
+        timeout_s = state.round_trip_s if state and was_silent else remaining_s
+        timeout_s = min(timeout_s + RETRY_S, STALL_TIMEOUT_S)
 
 
 class _OneWayCopy:

@@ -99,7 +99,8 @@ class CallServer:
         )
         self._router: zmq.asyncio.Socket = self._listener.socket
         self._monitor: Any = self._router.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-        self.address = self._listener.address  # host:port#key
+        self.address = self._listener.bind_local()  # host:port#key
+        self.forwarded_address = self._listener.address  # for the run's port forwarder
         self._tasks = [asyncio.create_task(work) for work in (self._receive(), self._watch())]
 
     async def call(
