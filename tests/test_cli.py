@@ -38,6 +38,7 @@ from tests.support.refusals import refusal
 ROOT = Path(__file__).parents[1]
 EXAMPLES = ROOT / "examples"
 ERRORS = [e for e in vars(errors).values() if isinstance(e, type) and issubclass(e, CoterieError)]
+ERRORS.remove(errors.PeerUnreachable)  # It takes a peer's name, and never leaves a worker.
 WARNING = {"kind": "warning", "time_s": 1.0, "text": "a full disk"}
 DECISION = {"kind": "decision", "number": 1, "cause": "the run begins", "chosen": {}}
 JOB = """\

@@ -60,18 +60,24 @@ class FailureWatch:
         membership.members[name] = membership.suspects.pop(name)
         run.outbox.log(events.Agent(member=name, state="returned"))
         run.outbox.send(name, run.status_message_for(name))
-        run.announce_back_off(name)
+        if not (isinstance(message, messages.Heartbeat) and agent.has_moved(message)):
+            run.announce_back_off(name)
         return True
 
     def check_agents(self) -> None:
         """Suspend the agents that are silent or stuck, and evict them after a long silence."""
         run, membership = self._run, self._run.membership
         agents = {**membership.members, **membership.suspects}
-        if all(each.detector.liveness(run.now_s) is not Liveness.ALIVE for each in agents.values()):
+        alive = {n for n, a in agents.items() if a.detector.liveness(run.now_s) is Liveness.ALIVE}
+        if not alive:
             self._isolated_s = run.now_s
         for name, agent in agents.items():
             if membership.find(name) is agent:
                 self._check_agent(name, agent)
+        remote = {*filter(run.is_remote, agents)}
+        if len(remote) > 1 and remote.isdisjoint(alive):  # This machine is probably at fault.
+            for name in remote:
+                membership.back_offs.pop(name, None)
 
     def check_group(self, waited_s: float) -> None:
         """Have the group formed again after an abort, or if it has stalled for `waited_s`."""

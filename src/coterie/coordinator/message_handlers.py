@@ -34,7 +34,7 @@ from coterie.coordinator.rounds.survey_links import (
     handle_links,
     handle_reachability,
 )
-from coterie.coordinator.state.agents import PROBED_FIELDS
+from coterie.coordinator.state.agents import PROBED_FIELDS, address_of
 from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.progress import RunResults
@@ -150,7 +150,7 @@ def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
     """Return an agent's share of the memory of its machine or GPU."""
 
     def device_of(hello: messages.Hello) -> tuple[str, str]:
-        return hello.machine_id or hello.endpoint.rpartition(":")[0], hello.device
+        return hello.machine_id or address_of(hello.endpoint), hello.device
 
     own_hello = membership.members[name].hello
     hellos = [member.hello for member in membership.members.values()]

@@ -18,14 +18,16 @@ def handle_heartbeat(run: Run, name: str, heartbeat: messages.Heartbeat) -> None
         if heartbeat.waiting_s > REPEAT_STOP_AFTER_S:
             run.outbox.send(name, run.stop_message_for(name))
         return
-    host = membership.host_of(name)
+    has_moved = member.has_moved(heartbeat)
     if not member.follow(heartbeat):
         return
     membership.forget_links(name)
-    if has_moved := membership.host_of(name) != host:
+    if has_moved:
         membership.survey.server_links.pop(name, None)
         membership.survey.outdated |= {pair for pair in run.measurements.links if name in pair}
     _resynchronize(run, name, "it has a new address" if has_moved else "its connection broke")
+    if has_moved:  # Its earlier failures belong to another network.
+        membership.back_offs.pop(name, None)
 
 
 def _resynchronize(run: Run, name: str, reason: str) -> None:

@@ -35,7 +35,7 @@ def suspend(run: Run, name: str, reason: str) -> None:
     membership.suspects[name] = member
     run.outbox.log(events.Agent(member=name, state="suspected", reason=reason))
     membership.num_suspected += 1
-    membership.count_failure(name, run.now_s, reason)
+    membership.count_failure(name, run.now_s, reason, is_silence=True)
 
 
 def set_aside(run: Run, name: str, reason: str) -> None:

@@ -178,3 +178,9 @@ def test_a_group_is_formed_again_within_four_round_trips(num_agents):
     # The agents get their next block half a round trip after it is logged.
     num_round_trips = (last["block"]["time_s"] - last["term"]["time_s"]) / (2 * latency_s) + 0.5
     assert num_round_trips <= 4
+
+
+@pytest.mark.parametrize("kind", ["move", "offline"])
+def test_new_addresses_and_an_offline_first_machine_are_not_held_against_an_agent(kind):
+    faults = [Fault("b", BEGUN_S + 15 * n, 4.0, kind) for n in range(4)]
+    assert not Run("all-reduce", faults).check().of("agent", state="set aside")

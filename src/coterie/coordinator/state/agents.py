@@ -60,6 +60,10 @@ class AgentRecord:
     num_connections: int = 1  # from its last heartbeat; 0 if that is not known yet
     waiting_s: float = 0.0  # see Heartbeat
 
+    def has_moved(self, heartbeat: Heartbeat) -> bool:
+        """Return whether a heartbeat shows another address than the known one."""
+        return address_of(heartbeat.endpoint) not in ("", address_of(self.hello.endpoint))
+
     def follow(self, heartbeat: Heartbeat) -> bool:
         """Adopt a heartbeat's facts, and return whether the agent has reconnected or moved."""
         self.detector.round_trip_s, self.waiting_s = heartbeat.round_trip_s, heartbeat.waiting_s
@@ -70,6 +74,15 @@ class AgentRecord:
         was_listening = not self.hello.endpoint.endswith(":0")
         self.hello = self.hello.model_copy(update={"endpoint": heartbeat.endpoint})
         return has_reconnected or was_listening
+
+
+def address_of(endpoint: str) -> str:
+    """Return the host of an agent's endpoint, which may be empty.
+
+    >>> address_of("[::1]:41#a:key"), address_of("")
+    ('[::1]', '')
+    """
+    return endpoint.partition("#")[0].rpartition(":")[0]
 
 
 def torch_mismatch(hello: Hello, others: Iterable[Hello]) -> str:

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 NUM_FREE_FAILURES = 2  # After these, an agent may return at once.
 FIRST_WAIT_S, MAX_WAIT_S = 5.0, 600.0
+# An agent that responds again after a silence is probably well, so its wait is shorter.
+MAX_SILENCES, MAX_WAIT_AFTER_SILENCE_S = 5, 30.0
 FORGIVEN_AFTER_S = 60.0  # of work without a failure
 
 
@@ -15,8 +17,11 @@ class BackOff:
     """One agent's failures in quick succession. The wait doubles with each of them.
 
     >>> back_off = BackOff()
-    >>> [back_off.add_failure(0.0, "it was silent") for _ in range(5)]
-    [0.0, 0.0, 5.0, 10.0, 20.0]
+    >>> [back_off.add_failure(0.0, "it was killed") for _ in range(6)]
+    [0.0, 0.0, 5.0, 10.0, 20.0, 40.0]
+    >>> back_off.add_silence(0.0, "it was silent")
+    >>> back_off.until_s
+    30.0
     >>> back_off.working_since_s = 20.0
     >>> back_off.add_failure(90.0, "it was silent")
     0.0
@@ -36,3 +41,9 @@ class BackOff:
         wait_s = min(MAX_WAIT_S, FIRST_WAIT_S * 2.0**num_doublings) if num_doublings >= 0 else 0.0
         self.until_s, self.reason, self.working_since_s = now_s + wait_s, reason, math.inf
         return wait_s
+
+    def add_silence(self, now_s: float, reason: str) -> None:
+        """Record a silence or a broken connection."""
+        limit = max(self.num_failures, MAX_SILENCES)
+        wait_s = min(self.add_failure(now_s, reason), MAX_WAIT_AFTER_SILENCE_S)
+        self.num_failures, self.until_s = min(self.num_failures, limit), now_s + wait_s

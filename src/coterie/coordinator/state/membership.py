@@ -7,7 +7,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise, permutations
 
-from coterie.coordinator.state.agents import EVICT_AFTER_S, AgentRecord, FailureDetector, Liveness
+from coterie.coordinator.state.agents import (
+    EVICT_AFTER_S,
+    AgentRecord,
+    FailureDetector,
+    Liveness,
+    address_of,
+)
 from coterie.coordinator.state.back_off import BackOff
 from coterie.coordinator.state.link_survey import LinkSurvey
 from coterie.runs.checkpoints.failure_rate import failures_per_s
@@ -86,11 +92,11 @@ class AgentRegistry:
             detector.last_heard_s = min(now_s, detector.last_heard_s + pause_s)
         self.resumed_s = now_s if pause_s > LONG_PAUSE_S else self.resumed_s
 
-    def count_failure(self, name: str, now_s: float, reason: str) -> None:
+    def count_failure(self, name: str, now_s: float, reason: str, is_silence: bool = False) -> None:
         """Record that an agent has failed while it had work."""
         self.failure_counts[name] += 1
-        text = f"It has failed several times in a row ({reason.rstrip('.')})."
-        self.back_offs[name].add_failure(now_s, text)
+        add = self.back_offs[name].add_silence if is_silence else self.back_offs[name].add_failure
+        add(now_s, f"It has failed several times in a row ({reason.rstrip('.')}).")
 
     def is_set_aside(self, name: str, now_s: float) -> bool:
         """Return whether an agent has to wait before it is tried again."""
@@ -169,7 +175,7 @@ class GroupMembership(AgentRegistry):
     def host_of(self, name: str) -> str:
         """Return an agent's address, with a machine ID in case machines share it."""
         hello = self.members[name].hello
-        return "/".join(filter(None, (hello.endpoint.rpartition(":")[0], hello.machine_id)))
+        return "/".join(filter(None, (address_of(hello.endpoint), hello.machine_id)))
 
     def machine_of(self, name: str) -> str:
         """Return the key of an agent's machine, which stays the same when its address changes."""
