@@ -41,6 +41,7 @@ class PartSize:
     packed_params: int = 0  # those of `params` that the files hold quantized, and that stay so
     packed_bytes: int = 0
     mixed_values: int = 0  # that autocast keeps besides `saved_values`, in units of 16 bits
+    score_heads: int = 0  # of attention without a fused kernel, which scores all pairs of tokens
 
     def cached_values(self, context_tokens: int) -> tuple[int, int]:
         """Return the values that are cached per token and per sequence.

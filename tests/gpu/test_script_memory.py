@@ -1,7 +1,6 @@
 """A script that fits on a GPU with plain Python also fits with `coterie run`."""
 
 import gc
-import math
 import runpy
 import subprocess
 import sys
@@ -20,6 +19,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+torch.manual_seed(0)
 class Adapted(nn.Module):
     def __init__(self):
         super().__init__()
@@ -29,11 +29,12 @@ class Adapted(nn.Module):
     def forward(self, inputs):
         return self.base(inputs) + self.update(inputs)
 
-model = nn.Sequential(*(Adapted() for _ in range(8)))
+model = nn.Sequential(*(Adapted() for _ in range(8)))  # 32 MiB
 data = TensorDataset(torch.randn(24, 1024))
 loader = DataLoader(data, batch_size=4)
 trained = [each for each in model.parameters() if each.requires_grad]
 """
+SAVE = "torch.save([each.detach().cpu() for each in trained[-2:]], 'weights.pt')"
 LOOPS = {
     "own loop": """
 import coterie
@@ -46,6 +47,16 @@ for epoch in me.epochs(2):
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimizer.step()
     me.score(test_loss=1 / (1 + epoch))
+""",
+    "bfloat16": """
+import coterie
+me = coterie.join()
+optimizer = torch.optim.SGD(trained)
+model, optimizer, loader = me.prepare(model.to("cuda", torch.bfloat16), optimizer, loader)
+for (inputs,) in loader:
+    optimizer.zero_grad()
+    model(inputs.bfloat16()).square().mean().backward()
+    optimizer.step()
 """,
     "accelerate": """
 import accelerate
@@ -86,19 +97,29 @@ class Module(lightning.LightningModule):
 
 lightning.Trainer(max_epochs=2, devices=1, logger=False).fit(Module(), loader)
 """,
-    "ddp": """
-import os
-import torch.distributed as dist
-is_distributed = "RANK" in os.environ
-model.cuda()
-if is_distributed:
-    dist.init_process_group("gloo")
-    model = nn.parallel.DistributedDataParallel(model)
-    loader = DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data))
-optimizer = torch.optim.AdamW(trained)
+    "scaler": """
+import coterie
+me, scaler = coterie.join(), torch.amp.GradScaler(init_scale=2.0**27)  # It skips the first steps.
+model, optimizer, loader = me.prepare(model.cuda(), torch.optim.SGD(trained), loader)
 for (inputs,) in loader:
     optimizer.zero_grad()
-    model(inputs.cuda()).square().mean().backward()
+    with torch.autocast("cuda", torch.float16):
+        loss = model(inputs).square().mean()
+    scaler.scale(loss).backward()
+    scaler.step(optimizer)
+    scaler.update()
+""",
+    "ddp": """
+import sys
+wrapped = model.cuda()
+if "--distributed" in sys.argv:  # Plain DistributedDataParallel would need more, for its buckets.
+    torch.distributed.init_process_group("nccl")
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    loader = DataLoader(data, 4, sampler=torch.utils.data.DistributedSampler(data, shuffle=False))
+optimizer = torch.optim.SGD(trained)
+for (inputs,) in loader:
+    optimizer.zero_grad()
+    wrapped(inputs.cuda()).square().mean().backward()
     optimizer.step()
 """,
 }
@@ -107,7 +128,7 @@ for (inputs,) in loader:
 def script_cases():
     for kind in LOOPS:
         for trains_all in (False, True):
-            marks = [] if (kind, trains_all) == ("own loop", False) else [pytest.mark.long]
+            marks = [] if (kind, trains_all) == ("bfloat16", True) else [pytest.mark.long]
             yield pytest.param(kind, trains_all, marks=marks)
 
 
@@ -116,18 +137,19 @@ def script_cases():
 def test_one_agent_needs_at_most_5_percent_more(gpu, tmp_path, monkeypatch, kind, trains_all):
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "train.py"
-    script.write_text(MODEL.format(trains_all=trains_all) + LOOPS[kind])
+    script.write_text(MODEL.format(trains_all=trains_all) + LOOPS[kind] + SAVE)
     gc.collect()
     with gpu.count() as plain:
         runpy.run_path(str(script))
-    gpu.configure(mib=math.floor(1.05 * plain.peak_bytes / 2**20), log=tmp_path / "log")
+    expected = torch.load("weights.pt")
+    Path("weights.pt").unlink()
+    gpu.configure(mib=round(1.05 * plain.peak_bytes / 2**20))
     command = [Path(sys.executable).with_name("coterie"), "run", "train.py"]
+    if kind == "ddp":
+        command[2:] = ["--script-mode", "shared-batches", "train.py", "--distributed"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    peak_bytes = max(
-        step.peak_bytes for steps in gpu.logged_steps(tmp_path / "log") for step in steps
-    )
-    print("RATIO", kind, trains_all, peak_bytes / plain.peak_bytes)
+    torch.testing.assert_close(torch.load("weights.pt"), expected)
 
 
 class Distilled(nn.Module):

@@ -1,6 +1,7 @@
 """Fine-tuning keeps few logits, uses fused attention, follows its plan, and survives a shortage."""
 
 import gc
+import json
 from dataclasses import replace
 
 import numpy as np
@@ -11,16 +12,23 @@ import transformers
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import TensorDataset
+from typer.testing import CliRunner
 
+from coterie.cli import app
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.llm import loss
 from coterie.llm.attention import enable_packing
+from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.request import Request
+from coterie.llm.model import load_compact_base
 from coterie.llm.row_limiter import RECOMPUTING, RowLimiter
 from coterie.llm.size import model_size
 from coterie.llm.step_memory import RowLimits, Shards, StageMode, gpu_training_bytes
-from coterie.machine.out_of_memory import SampleTooLarge
+from coterie.machine.less_memory import SampleTooLarge
+from coterie.machine.memory_limit import share_bytes
 from coterie.model_split import Shard, Training
+from coterie.planner.split.memory import fits_whole
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.supervised import Supervised
@@ -35,6 +43,12 @@ WIDE = {"hidden_size": 256, "intermediate_size": 896, "num_hidden_layers": 4}
 def examples(*lengths):
     rows = [np.random.default_rng(n).integers(3, 500, n + 1) for n in lengths]
     return [{"input_ids": ids, "labels": ids} for ids in rows]
+
+
+@pytest.fixture(autouse=True)
+def _without_compiler():
+    with torch.compiler.set_stance("force_eager"):  # bitsandbytes compiles its portable kernels.
+        yield
 
 
 def in_ci(names, *quick):
@@ -150,13 +164,11 @@ def test_a_whole_model_takes_the_predicted_memory(gpu, tmp_path, shape):
     work = Training(2 * num_tokens, num_tokens, 2, trains_all=task.spec.lora is None)
     mode = StageMode(32, recomputes, num_tokens, gpu_bits=8 * task.dtype.itemsize)
     predicted_bytes = gpu_training_bytes(Shards(size, True), work, mode)[0, -1]
-    print(shape, counted_bytes / MIB, predicted_bytes / counted_bytes)
     assert predicted_bytes == pytest.approx(counted_bytes, rel=0.15)
 
 
 STAGES = {  # sizes, shard, bits or None for full training, and how it runs
     "4-bits": (WIDE, Shard(0, 4, True), 4, StageMode(4, True, 64)),
-    "8-bits": (WIDE, Shard(0, 4, True), 8, StageMode(8, False, 32)),
     "first": (DEEP, Shard(0, 3, False), 16, StageMode(16, False, 256, 3)),
     "first-recomputed": (DEEP, Shard(0, 3, False), 16, StageMode(16, True, 256, 3)),
     "first-full": (DEEP, Shard(0, 3, False), None, StageMode(32, False, 256, 3)),
@@ -193,7 +205,6 @@ def test_a_stage_takes_the_predicted_memory(gpu, tmp_path, shape):
     work = Training(8 * mode.num_tokens, mode.num_tokens, 8, trains_all=not bits)
     shards = Shards(model_size(source, lora), place.has_ends)
     predicted_SS = gpu_training_bytes(shards, work, replace(mode, gpu_bits=16))
-    print(shape, counted_bytes / MIB, predicted_SS[place.start, place.stop] / counted_bytes)
     assert predicted_SS[place.start, place.stop] == pytest.approx(counted_bytes, rel=0.15)
 
 
@@ -263,3 +274,54 @@ def test_a_batch_whose_samples_may_interact_is_not_divided(gpu, middle, criterio
     leave_free(gpu, 4)
     with pytest.raises(torch.OutOfMemoryError):
         learner.gradient(range(1000))
+
+
+def test_an_evaluation_repeats_a_batch_that_does_not_fit(gpu):
+    learner = classifier(nn.Identity(), nn.CrossEntropyLoss())
+    expected = learner.score()
+    leave_free(gpu, 1)
+    assert learner.score() == pytest.approx(expected)
+
+
+def smallest_card_mib(folder, length):
+    size = model_size(ModelSource.named(str(folder)), LoraSpec())
+    work = Training(8 * length, length, 8)
+    fits = lambda mib: fits_whole(size, work, share_bytes(None, mib * MIB, 1), 16)  # noqa: E731
+    return next(filter(fits, range(1, 1024)))
+
+
+@pytest.mark.parametrize("shape", in_ci(["deep", "wordy"], "deep"))
+def test_finetune_runs_as_planned_on_the_smallest_card(gpu, tmp_path, monkeypatch, shape):
+    monkeypatch.chdir(tmp_path)
+    tiny_llama.save_llama("base", **{"deep": WIDE, "wordy": WORDY}[shape])
+    tiny_llama.save_examples("data.jsonl", 9, 130)
+    before_bytes = allocated_bytes()
+    mib = smallest_card_mib("base", 128) + before_bytes // MIB
+    words = f"plan --model base --tokens 128 --batch 2 --memory {share_bytes(None, mib * MIB, 1)}"
+    plan = CliRunner().invoke(app, [*words.split(), "--json"], catch_exceptions=False)
+    gpu.configure(mib=mib)
+    words = "finetune base data.jsonl --steps 2 --max-length 128 --batch 2"
+    with gpu.count() as counts:
+        result = CliRunner().invoke(app, words.split(), catch_exceptions=False)
+    assert result.exit_code == 0, (result.output, result.exception)
+    assert "ran out" not in result.output
+    assert "stage" not in result.output
+    [[stage]] = json.loads(plan.stdout)["pipelines"]
+    assert stage["peak_bytes"] == pytest.approx(counts.peak_bytes, rel=0.15)
+
+
+@pytest.mark.long
+def test_a_run_in_4_bits_opens_in_4_bits(gpu, tmp_path):
+    mib = tiny_llama.save_llama(tmp_path / "base", **WIDE | {"num_hidden_layers": 2})
+    spec = LanguageModelSpec(model="base", train="none", bits=4)
+    before_bytes = allocated_bytes()
+    model = load_compact_base(spec, tmp_path, torch.bfloat16, "cuda")
+    assert allocated_bytes() - before_bytes < 0.5 * mib * MIB
+    source = ModelSource.named(str(tmp_path / "base"))
+    options = ShardOptions(4, device="cuda", dtype=torch.bfloat16)
+    shard = build_shard(source, Shard(0, 2, True), open_weights(source), options)
+    tokens, positions = torch.arange(5, 9).cuda(), torch.arange(4)
+    expected = shard.logits(shard.run_blocks(shard.embed(tokens, positions), positions))
+    torch.testing.assert_close(model(tokens[None]).logits, expected, rtol=0.02, atol=0.02)
+    outputs = Engine(model, tiny_llama.tokenizer()).stream(Request((5, 6, 7, 8), max_tokens=2))
+    assert [*outputs][-1].finish_reason

@@ -122,6 +122,8 @@ def described_machines(cluster: Cluster) -> list[StageMachine]:
         speeds = kind.tflops * 1e12, kind.memory_gb_per_s * 1e9
         for name in kind.names:
             machine = StageMachine(name, memory_bytes, PROCESS_BYTES, *speeds)
+            if kind.gpu:
+                machine = replace(machine, base_bytes=0, gpu_bits=16)
             if machines:
                 latency_s, bytes_per_s = _link(cluster, cluster.machines[0], kind)
                 direct = _direct_links(cluster, kind, (each for each in joined if each[0] != name))

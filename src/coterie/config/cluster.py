@@ -104,6 +104,8 @@ class MachineSpec(ClusterSection):
     """The trillions of operations per second in matrix products, for `coterie plan --model`."""
     memory_gb_per_s: Positive | None = None
     """The bandwidth of the memory in gigabytes per second, for `coterie plan --model`."""
+    gpu: bool = False
+    """Whether these figures describe a GPU, for `coterie plan --model`."""
     fails_every_h: Positive = 1 / DEFAULT_FAILURES_PER_S / 3600
     """The mean number of hours between failures of one machine."""
     site: Name | None = None

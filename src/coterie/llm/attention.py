@@ -33,6 +33,11 @@ def is_fused(model: nn.Module) -> bool:
     return _implementation(model) in (PACKED, FUSED)
 
 
+def has_eager_attention(model: nn.Module) -> bool:
+    """Return whether a model computes attention with its own code, instead of a fused kernel."""
+    return _implementation(model) == "eager"
+
+
 def row_arguments(tokens_T: Tensor, lengths: Sequence[int]) -> dict[str, Any]:
     """Return the arguments of a model's forward pass on a row of examples."""
     tokens = tokens_T[None]

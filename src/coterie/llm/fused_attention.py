@@ -62,7 +62,7 @@ def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
     import transformers
 
     make = transformers.AttentionMaskInterface()[PLAIN]
-    length, window = options.get("q_length"), options.get("local_size")
+    length, window = options.get("q_length") or 0, options.get("local_size") or 0
     padding = options.get("attention_mask")
     # The library clears `allow_is_causal_skip` for any pattern besides the causal window.
     is_window = window and options.get("allow_is_causal_skip") and not arguments
@@ -125,8 +125,8 @@ def attend_by_example(
         examples = zip(*(each.split(lengths, dim=2) for each in (query, key, value)), strict=True)  # type: ignore[no-untyped-call]
     outputs = [
         attend(layer, *inputs, **options)[0]
-        for example in examples
-        for inputs in _masked_calls(*example, attention_mask)
+        for own_query, own_key, own_value in examples
+        for inputs in _masked_calls(own_query, own_key, own_value, attention_mask)
     ]
     return outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=1), None
 

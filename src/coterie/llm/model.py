@@ -14,10 +14,12 @@ from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.llm.description import blocks_of, check_text_model, freeze_encoders, model_class
+from coterie.llm.frozen import freeze
 from coterie.llm.lora_targets import with_adapter as with_adapter
 from coterie.llm.quantized import quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.seeds import named_seed
+from coterie.llm.skeleton import replace_tensors
 
 MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
 
@@ -49,6 +51,18 @@ def load_base(
     check_text_model(model, spec.model)
     freeze_encoders(model, spec.model_version)
     return model
+
+
+def load_compact_base(
+    spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype, device: str
+) -> Any:
+    """Load a job's base model with its blocks in `spec.bits`, as its shards have held them."""
+    model, place = load_base(spec, root, dtype), torch.device(device)
+    bits = quantized_bits(model, spec.bits)
+    replace_tensors(model, lambda w: freeze(w.data, bits[w], w.dtype, place) if w in bits else w)
+    if any(each.ndim == 3 for each in bits):  # The others need all experts converted at once.
+        model.set_experts_implementation("eager")
+    return model.to(place)
 
 
 def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
 from coterie.llm.activation_size import SavedValues, tables
+from coterie.llm.attention import has_eager_attention
 from coterie.llm.cache_size import CacheSize, cache_sizes
 from coterie.llm.description import blocks_of, encoder_tensors
 from coterie.llm.lora_targets import expert_weights
@@ -44,6 +45,8 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
         )
         for block, adapted, cache in zip(blocks, blocks_of(model), caches, strict=True)
     )
+    if has_eager_attention(base):
+        sizes = tuple(replace(s, score_heads=config.get("num_attention_heads") or 0) for s in sizes)
     ends = {*base.parameters()}.difference(unused, *(block.parameters() for block in blocks))
     adapter_params = _count([*model.parameters()]) - _count([*base.parameters()])
     ends_size = PartSize(

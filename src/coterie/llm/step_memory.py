@@ -28,6 +28,7 @@ CPU_SLICE_VALUES, GPU_SLICE_VALUES = 1 << 20, 1 << 24  # of a matrix that are co
 CHUNK_BYTES, MIN_CHUNK_TOKENS = 1 << 26, 16  # of the logits that exist at once
 # The temporary values of a block, as a fraction of its saved ones. LoRA casts inputs to float32.
 FULL_TRANSIENT, LORA_TRANSIENT = 0.25, 0.45
+SCORE_BYTES = 6  # for a pair of tokens: the softmax in float32, and its cast
 NUM_HIDDEN_COPIES = 3  # of the input and the output of a shard
 SLICE_COPIES = 4  # A slice is expanded through temporary ones, while the last one still exists.
 
@@ -141,8 +142,10 @@ def gpu_training_bytes(shards: Shards, work: Training, mode: StageMode) -> Matri
 def _activation_bytes(shards: Shards, work: Training, mode: StageMode) -> tuple[Matrix, float]:
     """Return what the micro-batches in flight keep, and what the pass through one block adds."""
     size, is_mixed = shards.size, mode.gpu_bits == 16
+    score_bytes = SCORE_BYTES * min(mode.num_tokens, work.longest_tokens)
     token_bytes = [
-        2 * (each.saved_values + each.mixed_values) if is_mixed else 4 * each.saved_values
+        (2 * (each.saved_values + each.mixed_values) if is_mixed else 4 * each.saved_values)
+        + score_bytes * each.score_heads
         for each in size.blocks
     ]
     casts_weights = is_mixed and work.trains_all

@@ -38,8 +38,8 @@ from coterie.llm.packing import count_labels
 from coterie.llm.row_limiter import RowLimiter
 from coterie.llm.size import model_size
 from coterie.llm.step_memory import MAX_EXAMPLE_TOKENS, RowLimits, choose_row_limits
+from coterie.machine.less_memory import with_less_memory
 from coterie.machine.memory_limit import own_limit_bytes, share_bytes
-from coterie.machine.out_of_memory import with_less_memory
 from coterie.machine.precision import dtype_name, is_slow, training_dtype
 from coterie.machine.torch_device import best_device, device_free_bytes, used_bytes
 from coterie.machine.torch_modules import device_of, eval_mode

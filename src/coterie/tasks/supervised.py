@@ -20,6 +20,7 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
+from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import IGNORED, device_of, eval_mode
 from coterie.tasks.base import DatasetTask
 from coterie.tasks.datasets.passes import Streamed, as_map_style
@@ -268,7 +269,12 @@ class Supervised(DatasetTask):
         ranges = starmap(range, pairwise(bounds))
         selected = ((len(rows), gather(self.test, rows, self.collate)) for rows in ranges)
         for num, data in selected if bounds else test:
-            loss, *outputs = self._evaluate_batch(model, data)
+            try:
+                loss, *outputs = self._evaluate_batch(model, data)
+            except Exception as error:
+                if bounds or not (is_out_of_memory(error) and test.repeat_smaller(num)):
+                    raise
+                continue
             test.adapt([data, outputs], num)  # Large inputs have large activations.
             weight = self.weight(model, Batch(data, num))  # 0 for a batch without labels
             loss_sum = keras_parts.total_loss(loss).item() * weight if weight else 0.0

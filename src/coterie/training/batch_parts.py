@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from coterie.machine.out_of_memory import SampleTooLarge
+from coterie.machine.less_memory import SampleTooLarge
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import BatchNorm, write_count
 from coterie.machine.torch_modules import device_of, eval_mode

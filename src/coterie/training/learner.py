@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
-from coterie.machine.out_of_memory import with_less_memory
+from coterie.machine.less_memory import with_less_memory
 from coterie.machine.precision import slow_dtype, slow_dtype_warning
 from coterie.machine.torch_device import (
     device_for,

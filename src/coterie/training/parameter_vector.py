@@ -171,24 +171,33 @@ class ParameterVector:
 
     def values(self) -> Tensor:
         """Return a copy of the parameters on the CPU."""
-        return torch.cat(self.value_parts()).cpu()
+        parts = self.value_parts()
+        return torch.cat([each.cpu() for each in parts] if self._is_large else parts).cpu()
 
     def value_parts(self) -> list[Tensor]:
         """Return each parameter's flat values. Where possible, these are views, not copies."""
-        dtype = self.dtype
-        return [as_real(p.detach()).reshape(-1).to(dtype) for p in self.parameters]
+        dtype, values = self.dtype, [p.detach() for p in self.parameters]
+        if self._is_large and not all(v.dtype == dtype and v.is_contiguous() for v in values):
+            return [as_real(each.cpu()).reshape(-1).to(dtype) for each in values]
+        return [as_real(each).reshape(-1).to(dtype) for each in values]
+
+    @property
+    def _is_large(self) -> bool:
+        """Whether a copy of the parameters may not fit on a GPU, and is made in main memory."""
+        return is_large(self.layout.size)
 
     def load(self, vector_N: Tensor) -> None:
         """Set the parameters."""
         with torch.no_grad():
-            for parameter, values in self.split(vector_N.to(self.device)):
+            vector_N = vector_N if self._is_large else vector_N.to(self.device)
+            for parameter, values in self.split(vector_N):
                 parameter.copy_(values)
 
     # -- gradients --------------------------------------------------------------------------------
 
-    def no_gradient(self) -> Tensor:
+    def no_gradient(self, device: torch.device | None = None) -> Tensor:
         """Return a vector that marks every gradient as missing."""
-        return torch.full((self.layout.size,), -0.0, dtype=self.dtype, device=self.device)
+        return torch.full((self.layout.size,), -0.0, dtype=self.dtype, device=device or self.device)
 
     def gradient(self) -> Tensor:
         """Return the gradients as one vector on the parameters' device."""
@@ -224,10 +233,13 @@ class ParameterVector:
             yield slice(start, stop), _joined(parts, dtype)
 
     def gradient_sum(self) -> float:
-        """Sum all gradients without a copy of them, as a fast test for NaN and infinity."""
+        """Reduce all gradients without a copy of them, as a fast test for NaN and infinity."""
         if self.device.type == "cpu" or self.sparse_dims:
             gradients = (p.grad for p in self.parameters if p.grad is not None)
             values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
+        elif self._is_large:  # Joining and converting them would take memory.
+            present = [p.grad for p in self.parameters if p.grad is not None]
+            values = (each for each in [nn.utils.get_total_norm(present)])
         else:
             values = (run for _, run in self.gradient_runs())
         dtype = self.dtype

@@ -166,6 +166,7 @@ class GroupMember:
                 strategy.narrowed(layout) != layout or bool(self.head_buffers())
             )
             is_alone, has_loop = members == (self.name,), self.learner.setup.user_loop is not None
+            has_loop = has_loop and not self._is_only_gpu
             path = choose_path(strategy, layout, is_alone, has_loop, has_private)
             self._path = known = strategy, members, layout, path
         return known[3]
@@ -182,8 +183,13 @@ class GroupMember:
     @property
     def vector_device(self) -> torch.device:
         """The device of the updates. It is the CPU unless the strategy keeps them on the GPU."""
-        keeps_device = self.active_strategy.keeps_gradients_on_device
+        keeps_device = self.active_strategy.keeps_gradients_on_device and not self._is_only_gpu
         return self.learner.trained.device if keeps_device else torch.device("cpu")
+
+    @property
+    def _is_only_gpu(self) -> bool:
+        """Whether no other agent can join, so that no flat vector need take memory on a GPU."""
+        return self.learner.setup.is_alone and self.learner.trained.device.type != "cpu"
 
     @property
     def repeats_aborted_steps(self) -> bool:
@@ -313,6 +319,8 @@ class GroupMember:
         shared = self.layout
         if self.strategy is not None and not self.strategy.exchange.has_consensus:
             return 0  # agents are meant to differ
+        if self._is_only_gpu:
+            return 0  # Nothing is compared with it, and hashing takes memory.
         if self.strategy is not None and self.owned_task is None:  # with owners, all hold all
             shared = self.strategy.narrowed(self.layout)
         trained = self.learner.trained

@@ -182,7 +182,7 @@ def compute(
             raise NonFiniteError(f"The update of round {work.round} contains NaN or infinity.")
     except StepSkipped:  # as gradient scalers do, which is not a failure
         work.loss_sum, work.is_step_skipped = math.nan, True
-        update_N = member.learner.trained.no_gradient()
+        update_N = member.learner.trained.no_gradient(member.vector_device)
     except (NonFiniteError, LoopEnded) as error:
         # No other agent waits for an asynchronous one, so the server has to be told.
         if isinstance(error, LoopEnded) and not member.active_strategy.exchange.asynchronous:
@@ -582,7 +582,7 @@ def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor 
     began_s = yield HOST_TIME
     if not math.isfinite(learner.trained.gradient_sum()):
         return _own_gradient(member)
-    member.last_result = NO_RESULT
+    member.last_result, member.num_skipped_rounds = NO_RESULT, 0
     learner.apply_gradient()
     yield from finish_round(member, work, began_s)
     return Outcome.COMMITTED

@@ -38,6 +38,7 @@ UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before t
 OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
 CHECK_WIDTH, NUM_CHECK_PRODUCTS = 512, 20  # about 0.1 s on one core
+SMALL_WIDTH = 256  # whose products fit beside any model
 
 T = TypeVar("T")
 
@@ -106,8 +107,8 @@ def _guess_profile(
     learner: ModelLearner, probe: ProbeSteps
 ) -> effects.EffectGenerator[StepProfile]:
     """Estimate steps from the model's size, without a copy. Real steps soon correct the times."""
-    check_s = yield from _time_products(learner.setup.device)
-    sample_s = max(MIN_STEP_S, _counted_sample_s(learner, check_s))
+    check_s = yield from _time_products(learner.setup.device, SMALL_WIDTH)
+    sample_s = max(MIN_STEP_S, _counted_sample_s(learner, check_s, SMALL_WIDTH))
     estimate, warning, large = (0.0, 0.0), "", max(probe.batch_sizes)
     if not learner.setup.is_alone:  # Otherwise no other agent could take any samples.
         estimate = _held_bytes(learner), 0.0
@@ -124,11 +125,11 @@ def _guess_profile(
     )
 
 
-def _counted_sample_s(learner: ModelLearner, check_s: float) -> float:
+def _counted_sample_s(learner: ModelLearner, check_s: float, width: int = CHECK_WIDTH) -> float:
     """Return the time of a sample's multiplications, at the speed of `_time_products`."""
     # A weight is multiplied in both passes, and once more for its own gradient.
     per_token = sum(p.numel() * (2 + p.requires_grad) for p in learner.model.parameters())
-    multiplication_s = check_s / (NUM_CHECK_PRODUCTS * CHECK_WIDTH**3)
+    multiplication_s = check_s / (NUM_CHECK_PRODUCTS * width**3)
     return fmean(learner.sample_costs or [1]) * per_token * multiplication_s
 
 
@@ -194,9 +195,9 @@ class _Trial:
         return StepTimes(timings=tuple(timings), saved_bytes=saved, chain=chain, check_s=check_s)
 
 
-def _time_products(device: str) -> effects.EffectGenerator[float]:
+def _time_products(device: str, width: int = CHECK_WIDTH) -> effects.EffectGenerator[float]:
     """Time a fixed number of matrix products, which shows whether a device's speed has changed."""
-    matrix = torch.ones(CHECK_WIDTH, CHECK_WIDTH, device=device)
+    matrix = torch.ones(width, width, device=device)
     matrix @= matrix  # The first product also loads the kernel.
 
     def multiply() -> float:

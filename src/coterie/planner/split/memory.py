@@ -118,7 +118,7 @@ def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:
 def _whole_gpu_bytes(size: ModelSize, work: Work, gpu_bits: int, has_peers: bool) -> float:
     shards, bits = Shards(size, True), gpu_bits
     if isinstance(work, Generation):
-        needed_bytes = stage_bytes(shards, work, StageMode(gpu_bits, gpu_bits=gpu_bits))[0, -1]
+        needed_bytes = stage_bytes(shards, work, StageMode(work.bits or bits, gpu_bits=bits))[0, -1]
         return float(needed_bytes + size.encoder_params * bits / 8)
     bits = 32 if work.trains_all else gpu_bits
     mode = StageMode(bits, True, work.longest_tokens, gpu_bits=gpu_bits)

@@ -18,6 +18,7 @@ from coterie.llm.model import (
     adapter_weights,
     load_base,
     load_base_tokenizer,
+    load_compact_base,
     quantized_bits,
     with_adapter,
 )
@@ -43,7 +44,11 @@ def load_run_base(source: Source, device: str) -> nn.Module:
     """
     spec, root = spec_and_root(source)
     dtype = torch.float32 if spec.lora is None else tuned_dtype(spec.precision, device)
-    model: nn.Module = load_base(spec, root, dtype, device)
+    model: nn.Module
+    if spec.lora is not None and spec.bits in (4, 8) and device != "cpu":
+        model = load_compact_base(spec, root, dtype, device)
+        return model
+    model = load_base(spec, root, dtype, device)
     if spec.lora is not None:
         # The adapter has learned to correct the quantised weights, not the original ones.
         for weight, bits in quantized_bits(model, spec.bits).items():

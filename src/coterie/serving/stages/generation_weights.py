@@ -21,6 +21,7 @@ from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.size import model_size
 from coterie.llm.skeleton import empty_model
 from coterie.llm.stored_layout import check_stored
+from coterie.machine.devices import visible_gpus
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header
@@ -64,7 +65,11 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
         return True
     if source.is_huggingface:  # It is loaded in the precision of its files.
         return PROCESS_BYTES + size.file_bytes <= memory_bytes
-    return fits_whole(size, Generation(context_tokens=0), memory_bytes)
+    spec, gpu_bits = source.spec, 0
+    if isinstance(spec, LanguageModelSpec) and visible_gpus():
+        gpu_bits = (spec.compute_bits or 16) if spec.lora else 32
+    bits = min(getattr(spec, "bits", None) or gpu_bits, gpu_bits) or None
+    return fits_whole(size, Generation(context_tokens=0, bits=bits), memory_bytes, gpu_bits)
 
 
 def base_source(source: Source) -> ModelSource:

@@ -118,19 +118,26 @@ class ScoreBatches:
     dataset: MapStyle
     collate: Collate = default_collate
     _size: int = FIRST_SCORE_BATCH_SIZE
+    _max_size: int = SCORE_BATCH_SIZE
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         start = 0
         while start < len(self.dataset):
             indices = range(start, min(start + self._size, len(self.dataset)))
+            max_size = self._max_size
             yield len(indices), gather(self.dataset, indices, self.collate)
-            start = indices.stop
+            start = start if self._max_size < max_size else indices.stop
+
+    def repeat_smaller(self, num_samples: int) -> bool:
+        """Halve a batch that ran out of memory, and all later ones. Return False for one sample."""
+        self._size = self._max_size = num_samples // 2
+        return num_samples > 1
 
     def adapt(self, outputs: Any, num_samples: int) -> None:
         """Choose the size of the next batch from the tensors of this one."""
         num_bytes = sum(part.nbytes for part in tree_leaves(outputs) if isinstance(part, Tensor))
         affordable = MAX_OUTPUT_BYTES * num_samples // max(1, num_bytes)
-        self._size = max(1, min(SCORE_BATCH_SIZE, affordable))
+        self._size = max(1, min(self._max_size, affordable))
 
 
 @dataclass(frozen=True, eq=False)
