@@ -147,8 +147,8 @@ def _decode(
 ) -> Tensor:
     parts = layers[place]
     joined = parts[0] if len(parts) == 1 else torch.cat(parts)
-    keys, values = joined.unflatten(0, (len(query_BQD), -1)).transpose(1, 2).chunk(2, 1)
-    grouped = query_BQD.unflatten(1, (keys.shape[1], -1))
+    keys, values = torch.unflatten(joined, 0, (len(query_BQD), -1)).transpose(1, 2).chunk(2, 1)
+    grouped = torch.unflatten(query_BQD, 1, (keys.shape[1], -1))
     return scaled_dot_product_attention(grouped, keys, values, mask_B11L, scale=scale).flatten(1, 2)
 
 
@@ -161,7 +161,7 @@ def _read_prompt(
 ) -> Tensor:
     """Treat each head of the keys as a sample, whose heads are the queries that share it."""
     cached_LCD, size = layers[place], len(query_SQD)
-    queries = query_SQD.unflatten(1, (cached_LCD.shape[1] // 2, -1)).permute(1, 2, 0, 3)
+    queries = torch.unflatten(query_SQD, 1, (cached_LCD.shape[1] // 2, -1)).permute(1, 2, 0, 3)
     keys, values = cached_LCD.transpose(0, 1)[:, None].expand(-1, queries.shape[1], -1, -1).chunk(2)
     if band is None:
         output = scaled_dot_product_attention(queries, keys, values, is_causal=True, scale=scale)

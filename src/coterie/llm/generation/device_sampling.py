@@ -178,7 +178,7 @@ def _smallest_kept(weights_RV: Tensor, samplings: Sequence[Sampling]) -> Tensor 
         sums_RK = (largest_RK * WEIGHT_UNITS).long().cumsum(1)
         wanted_R1 = sums_RK.gather(1, last_R1) * (top_p + keeps_all)  # twice the total keeps all
         last_R1 = last_R1.minimum((sums_RK < wanted_R1).sum(1, keepdim=True))
-    return largest_RK.gather(1, last_R1).mul_(is_cut).maximum(min_p)
+    return torch.maximum(largest_RK.gather(1, last_R1).mul_(is_cut), min_p)
 
 
 def _key(draw: Draw) -> int:
