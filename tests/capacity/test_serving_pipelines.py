@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.capacity.serving_pipelines import MeasuredMachine, plan_pipelines
+from coterie.capacity.serving_pipelines import MeasuredMachine, plan_pipelines, revise_pipelines
 from coterie.errors import JobError
 from coterie.world import Layer
 
@@ -26,6 +26,14 @@ def test_equal_machines_share_the_layers_evenly():
 
 def test_a_faster_machine_gets_more_layers_as_far_as_they_fit():
     assert layers_of([machine("pc", 0.001, 8e8), machine("pi")], 2) == [{"pc": 6, "pi": 3}]
+
+
+@pytest.mark.parametrize(("layer_s", "used"), [(0.0095, "ab"), (0.001, "ac")])
+def test_a_running_pipeline_gives_way_only_to_a_clearly_faster_one(layer_s, used):
+    running = plan_pipelines([*map(machine, "ab")], CHAIN, 100, 2)
+    machines = [*map(machine, "ab"), machine("c", layer_s)]
+    (plan,) = revise_pipelines(running, machines, CHAIN, 100, 2)
+    assert sorted(plan.machines) == [*used]
 
 
 def test_further_machines_form_further_pipelines():

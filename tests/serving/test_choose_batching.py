@@ -219,7 +219,7 @@ def test_stages_divide_a_batch_only_if_its_rows_are_independent(name):
     function, (batch,) = (INDEPENDENT | DEPENDENT)[name], samples(3)
 
     class Stage(Function):
-        is_local = True
+        is_local, is_lost = True, False
 
         async def call(self, command, request, tickets):
             with torch.no_grad():

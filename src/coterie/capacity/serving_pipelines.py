@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise
 
@@ -16,6 +17,8 @@ from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.model_split import DirectLink
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
+from coterie.planner.split.plan import MIN_GAIN_OF_CHANGE
+from coterie.planner.split.routes import CALL_S
 from coterie.runs.log.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
 
@@ -51,6 +54,7 @@ class PipelinePlan:
     machines: tuple[str, ...]
     stages: tuple[tuple[str, ...], ...]  # the layers of each
     reason: str = field(default="", compare=False)
+    direct_pairs: tuple[tuple[str, str], ...] = field(default=(), compare=False)
 
     @property
     def name(self) -> str:
@@ -64,7 +68,9 @@ class PipelinePlan:
         "pi from '0' on, pc from '2' on; 2 stages were requested"
         """
         parts = [f"{m} from {s[0]!r} on" for m, s in zip(self.machines, self.stages, strict=True)]
-        return f"{', '.join(parts) if len(parts) > 1 else 'the whole model'}; {self.reason}"
+        layers = ", ".join(parts) if len(parts) > 1 else "the whole model"
+        routes = (f"{a} sends directly to {b}" for a, b in self.direct_pairs)
+        return "; ".join([layers, self.reason, *routes])
 
 
 def plan_pipelines(
@@ -99,10 +105,52 @@ def plan_pipelines(
     return plans
 
 
+def revise_pipelines(
+    running: Sequence[PipelinePlan],
+    machines: Sequence[MeasuredMachine],
+    chain: Sequence[Layer],
+    in_bytes: float,
+    num_stages: int | None,
+) -> list[PipelinePlan]:
+    """Like `plan_pipelines`, but keep the running ones unless others are clearly faster.
+
+    Replacing a pipeline pauses it, so spare machines form further ones instead.
+    """
+    best = plan_pipelines(machines, chain, in_bytes, num_stages)
+    names = {each.name for each in machines}
+    kept = [_with_routes(plan, machines) for plan in running if names.issuperset(plan.machines)]
+    if not kept:
+        return best
+    spare = [each for each in machines if all(each.name not in plan.machines for plan in kept)]
+    with suppress(JobError):
+        kept += plan_pipelines(spare, chain, in_bytes, num_stages)
+    new, old = (_rates_per_s(plans, machines, chain) for plans in (best, kept))
+    gain = max(sum(new) / sum(old), max(new) / max(old))
+    return best if gain >= MIN_GAIN_OF_CHANGE else kept
+
+
 def _with_routes(plan: PipelinePlan, machines: Sequence[MeasuredMachine]) -> PipelinePlan:
     linked = {(each.name, link.peer) for each in machines for link in each.direct_links}
-    direct = [f"{a} sends directly to {b}" for a, b in pairwise(plan.machines) if (a, b) in linked]
-    return replace(plan, reason="; ".join([plan.reason, *direct]))
+    pairs = tuple(pair for pair in pairwise(plan.machines) if pair in linked)
+    return replace(plan, direct_pairs=pairs)
+
+
+def _rates_per_s(
+    plans: Sequence[PipelinePlan], machines: Sequence[MeasuredMachine], chain: Sequence[Layer]
+) -> list[float]:
+    """Predict the responses per second of each pipeline, with one request at a time."""
+    by_name = {each.name: each for each in machines}
+    numbers = {layer.name: number for number, layer in enumerate(chain)}
+    rates = []
+    for plan in plans:
+        row = [by_name[name] for name in plan.machines]
+        seconds = CALL_S * len(row) + row[0].latency_s + row[-1].latency_s
+        for machine, layers in zip(row, plan.stages, strict=True):
+            seconds += sum(machine.layers_s[numbers[name]] for name in layers)
+        for link, layers in zip(map(_link, row, row[1:]), plan.stages, strict=False):
+            seconds += link.latency_s + chain[numbers[layers[-1]]].sent_bytes / link.bytes_per_s
+        rates.append(1 / seconds)
+    return rates
 
 
 def _in_stages(

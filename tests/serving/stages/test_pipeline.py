@@ -6,8 +6,16 @@ import asyncio
 
 import pytest
 
+from coterie.serving.stages.pipeline import Stages
 from coterie.stages.pool import RemoteAgent
+from coterie.stages.wire import Message
 from coterie.transport.data.calls import CallLost
+
+
+def test_a_pipeline_with_a_lost_stage_gives_the_others_no_work():
+    agents = [RemoteAgent("pc", pytest.fail), RemoteAgent("pi", pytest.fail, is_lost=True)]
+    with pytest.raises(CallLost, match="pi"):
+        asyncio.run(Stages(agents, None).run(Message()))
 
 
 def test_the_successor_of_a_lost_machine_is_not_asked_in_its_place():

@@ -35,7 +35,9 @@ def test_parts_follow_one_another_and_come_back_in_order():
     outputs = (TensorSpec("output", "FP32", (-1, 1)),)
     outline = TorchModel("x", "1", torch.nn.Identity(), None, preprocessing, outputs)
     model = StagedModel(
-        outline, Stages([SimpleNamespace(call=double, is_local=True)] * 2, None), loop
+        outline,
+        Stages([SimpleNamespace(call=double, is_local=True, is_lost=False)] * 2, None),
+        loop,
     )
     answered = model.predict({"input": np.array([[9.0], [5.0], [1.0]], np.float32)})
     loop.call_soon_threadsafe(loop.stop)

@@ -33,12 +33,16 @@ class Stages:
 
     async def run(self, inputs: Message) -> Message:
         """Pass inputs through all layers."""
-        hops = [Hop(agent, partial(_run_layers, agent)) for agent in self.agents]
+        hops = [Hop(agent, partial(self._run_layers, agent)) for agent in self.agents]
         return (await run_chain(self.routes, hops, inputs))[-1]
 
-
-async def _run_layers(agent: RemoteAgent, inputs: Message, tickets: Tickets | None) -> Message:
-    return await agent.call("predict.run", inputs, tickets=tickets)
+    async def _run_layers(
+        self, agent: RemoteAgent, inputs: Message, tickets: Tickets | None
+    ) -> Message:
+        for each in self.agents:
+            if each.is_lost:  # Waiting requests would keep the others from loading a new plan.
+                raise CallLost(each.name, was_sent=False)
+        return await agent.call("predict.run", inputs, tickets=tickets)
 
 
 class StagedModel:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, plan_pipelines
+from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, revise_pipelines
 from coterie.errors import CheckpointError, JobError
 from coterie.serving.http.app import Limits
 from coterie.serving.replacing import NewerModels
@@ -120,9 +120,15 @@ class PipelineKeeper(Keeper):
     async def _plan(self, machines: list[MeasuredMachine]) -> list[PipelinePlan]:
         settings, outline = self._settings, self._settings.outline
         said, self._lack = self._lack, ""
+        running = [plan for plan, pipeline in self._running.values() if not pipeline.lost]
         try:
             return await asyncio.to_thread(
-                plan_pipelines, machines, outline.chain, outline.in_bytes, settings.num_stages
+                revise_pipelines,
+                running,
+                machines,
+                outline.chain,
+                outline.in_bytes,
+                settings.num_stages,
             )
         except JobError as error:
             if not settings.can_grow and not self.has_begun.is_set():
@@ -140,6 +146,10 @@ class PipelineKeeper(Keeper):
         outline, weights = self._settings.outline, self._weights
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
         if weights.version in versions:
+            earlier, pipeline = self._running[plan.name]
+            self._running[plan.name] = plan, pipeline
+            if plan.direct_pairs != earlier.direct_pairs:
+                self.on_change(plan.name, "ready", plan.describe())
             return
         try:
             await self._send_layers(plan, stages, weights)

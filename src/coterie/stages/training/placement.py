@@ -131,12 +131,11 @@ class Placement:
             }
             await self._pool.prepare(work, self._working)
             return cause
-        except StageFailed as failure:
-            self._pool.set_aside(failure)
         except NotEnoughMemory:
             return ""
-        except CallLost:
-            pass  # If a working agent was lost, the next call to it deals with that.
+        except (StageFailed, CallLost) as error:  # The next step deals with a lost stage.
+            if isinstance(error, StageFailed):
+                self._pool.set_aside(error)
         self._considered = self._working
         return ""
 

@@ -60,6 +60,7 @@ async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState)
     for name, key, value in unpacked(described.tensors["plain"]):
         state.add_optimizer_value(name, key, value)
     incomplete: dict[tuple[str, str], Tensor] = {}
+    num_bytes = 0
 
     def store(slices: Sequence[Slice], flats: Iterable[Tensor]) -> None:
         for (name, key, shape, start, stop), flat in zip(slices, flats, strict=True):
@@ -81,7 +82,7 @@ async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState)
         num_bytes += sum(each.nbytes for each in read[1].tensors.values())
         await asyncio.to_thread(store, read[0], read[1].tensors.values())
 
-    began_s, num_bytes = time.perf_counter(), 0
+    began_s = time.perf_counter()
     async with Window(stage.agent.window_bytes, receive) as window:
         for slices in _messages(e for e in described.values["entries"] if e[1] != GRADIENT):
             await window.add(read(slices), _size_bytes(slices))
