@@ -10,6 +10,7 @@ import torch
 from coterie.errors import JobError
 from coterie.machine import torch_device
 from coterie.machine.devices import visible_gpus
+from coterie.machine.precision import pretrained_dtype, training_dtype
 from coterie.machine.torch_device import best_device, device_free_bytes, device_time_s
 from tests.support.stand_in_gpu import TOTAL_BYTES, USED_BYTES, stand_in_gpu
 
@@ -48,6 +49,15 @@ def test_mps_has_no_more_memory_than_the_machine_or_metal_allow(main_bytes: int)
     with stand_in_gpu("mps") as patch:
         patch.setattr(torch_device, "memory_available_bytes", lambda: main_bytes)
         assert device_free_bytes("mps") == min(main_bytes, TOTAL_BYTES - USED_BYTES)
+
+
+def test_apple_s_gpu_computes_in_bfloat16_since_macos_14() -> None:
+    with stand_in_gpu("mps") as patch:
+        assert (
+            training_dtype("auto", "mps") == pretrained_dtype("bfloat16", "mps") == torch.bfloat16
+        )
+        patch.setattr(torch.backends.mps, "is_macos_or_newer", lambda major, minor: False)
+        assert training_dtype("auto", "mps") == torch.float16
 
 
 def test_an_intel_gpu_need_not_report_its_free_memory() -> None:

@@ -2,12 +2,13 @@
 
 Its tensors compute on the CPU, but name another device, and raise if they meet tensors of the CPU.
 It offers only its backend's functions, and as `mps` it refuses float64. A test can also replace its
-kernels. It works in one thread, and reports constant memory.
+kernels. It reports constant memory, and has no autocast.
 """
 
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -174,6 +175,17 @@ def _backend_functions(kind: str) -> dict[str, Any]:
         "memory_allocated": lambda device=None: USED_BYTES,
         "max_memory_allocated": lambda device=None: USED_BYTES,
     }
+
+
+def extend_to_new_threads(patch: pytest.MonkeyPatch) -> None:
+    """Let threads that start from now on use the stand-in too."""
+    run = threading.Thread.run
+
+    def run_with_stand_in(thread: threading.Thread) -> None:
+        with _Operations(), _DeviceNames():
+            run(thread)
+
+    patch.setattr(threading.Thread, "run", run_with_stand_in)
 
 
 @contextlib.contextmanager

@@ -39,18 +39,21 @@ def join_with_gpus(
         arguments = [*arguments, f"--key={key}"]
     else:
         environment[RELAUNCH_KEY_VARIABLE] = key.text()
-    agents = [
-        _start([*arguments, f"--name={each}"], environment | gpu_environment([gpu]))
-        for each, gpu in zip(agent_names(name, len(gpus)), gpus, strict=True)
-    ]
+    agents: list[subprocess.Popen[bytes]] = []
+    received: list[int] = []
 
     def stop(number: int, frame: object) -> None:
+        received.append(number)
         for agent in agents:
-            agent.terminate()
+            agent.terminate()  # This lets an agent leave in order.
 
-    # A terminal sends Ctrl-C to the agents too, and SIGTERM lets each one leave in order.
     earlier = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
+        for each, gpu in zip(agent_names(name, len(gpus)), gpus, strict=True):
+            own_environment = environment | gpu_environment([gpu])
+            agents.append(_start([*arguments, f"--name={each}"], own_environment))
+        if received:  # The signal has come before all agents were started.
+            stop(received[0], None)
         codes = [agent.wait() for agent in agents]
     finally:
         for number, handler in earlier.items():

@@ -1,0 +1,45 @@
+"""On a stand-in for Apple's GPU, language models train and generate as they do on the CPU."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+
+from coterie.llm.frozen import freeze
+from coterie.stages.worker import StageContext
+from tests.libraries import test_split_generation as generation
+from tests.libraries import test_split_training as training
+from tests.support.stand_in_gpu import extend_to_new_threads, stand_in_gpu
+
+pytestmark = [pytest.mark.processes, pytest.mark.long]
+
+root, threads, _small = training.root, training.threads, generation._small
+
+
+@contextmanager
+def on_mps():
+    with stand_in_gpu("mps") as patch:
+        extend_to_new_threads(patch)
+        patch.setenv("COTERIE_PRECISION", "float32")
+        device = property(lambda _: "mps", lambda *_: None)
+        patch.setattr(StageContext, "device", device)
+        patch.setattr("coterie.stages.measure.GPU_TOKENS", 8)
+        # A tensor of the stand-in cannot also be a FrozenWeight, so weights keep 32 bits.
+        patch.setattr("coterie.shards.loading.freeze", lambda w, bits, *rest: freeze(w, 32, *rest))
+        yield
+
+
+@pytest.mark.parametrize("split", [{}, {"stages": 2}])
+def test_training(root, threads, split):
+    expected = training.train(root, {"lora": 2})
+    with on_mps():
+        found = training.train(root, {"lora": 2, **split})
+    training.assert_same_run(found, expected)
+
+
+def test_generation_in_stages(tmp_path):
+    cluster = generation.Cluster(generation.saved(tmp_path), "ab")
+    with on_mps(), cluster.running(num_stages=2):
+        found = generation.generate(cluster.engine)
+    generation.check(found, generation.tiny("llama"))
