@@ -139,6 +139,16 @@ def test_processes_of_one_machine_use_a_socket_file(make, stack):
     assert not peer_contacts.local_path(Contact.parse(ann.contact).key).exists()
 
 
+def test_only_the_socket_files_of_dead_processes_are_removed(make):
+    alive = peer_contacts.local_path(Contact.parse(make(1)[0].contact).key)
+    with socket.socket(socket.AF_UNIX) as killed:
+        killed.bind(str(dead := peer_contacts.local_path(os.urandom(32))))
+    for path in (alive, dead):
+        os.utime(path, (0, 0))
+    make(1)
+    assert (alive.exists(), dead.exists()) == (True, False)
+
+
 def test_a_changed_byte_ends_the_group_and_the_link_connects_again(make, stack):
     tap, open_group = tapped(*make(1, 2), stack)
     first, second = open_group("1")

@@ -7,7 +7,6 @@ import socket
 import stat
 import sys
 import tempfile
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -79,11 +78,12 @@ def is_listening(path: Path) -> bool:
     return True
 
 
-def remove_stale_files(folder: Path) -> None:
-    """Delete the socket files that killed processes have left behind."""
-    for path in folder.iterdir():
+def remove_stale_files(new_path: Path) -> None:
+    """Delete the socket files that killed processes have left beside a new one."""
+    stale_before_s = new_path.stat().st_mtime - STALE_AFTER_S
+    for path in new_path.parent.iterdir():
         with suppress(OSError):
-            if time.time() - path.stat().st_mtime > STALE_AFTER_S and not is_listening(path):
+            if path.stat().st_mtime < stale_before_s and not is_listening(path):
                 path.unlink()
 
 

@@ -218,8 +218,8 @@ class PeerSocket:
             self._prepare(is_local=True, is_ipv6=False)
             self._router.plain_server = True
             with suppress(OSError, zmq.ZMQError):  # Peers then use the TCP port.
-                remove_stale_files(self._path.parent)
                 self._router.bind(f"ipc://{self._path}")
+                remove_stale_files(self._path)
 
     def _prepare(self, is_local: bool, is_ipv6: bool) -> None:
         self._router.ipv6 = is_ipv6
