@@ -40,6 +40,7 @@ def test_training(root, threads, split):
 
 def test_generation_in_stages(tmp_path):
     cluster = generation.Cluster(generation.saved(tmp_path), "ab")
+    greedy = generation.REQUESTS[-1:]  # A GPU draws other random numbers than the CPU.
     with on_mps(), cluster.running(num_stages=2):
-        found = generation.generate(cluster.engine)
-    generation.check(found, generation.tiny("llama"))
+        found = generation.generate(cluster.engine, greedy)
+    generation.check(found, generation.tiny("llama"), greedy)
