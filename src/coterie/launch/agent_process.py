@@ -178,7 +178,7 @@ def _join_once(
     client = _connect(name, key, settings)
     transports = None
     try:
-        address = address_towards(endpoint)  # the only one that the agent listens on
+        address = address_towards(client.endpoint)  # the only one that the agent listens on
         transports = AgentTransports(address, key, name, client.inbox, forwarder)
         hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
         welcome = receive_welcome(client, hello, endpoint, timeout_s)

@@ -19,6 +19,7 @@ from coterie.coordinator.state.membership import MAX_FULL_MESH, pairs_to_dial
 from coterie.coordinator.state.planning import uses_server
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
+from coterie.machine.addresses import is_wildcard
 from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
@@ -147,7 +148,8 @@ def _record_dials(run: Run, name: str, hosts: dict[str, bool]) -> None:
     results |= {(origin, host): ok for host, ok in hosts.items()}
     failed = (host for host, ok in hosts.items() if not ok)
     if silent := sorted(host for host in failed if not results.get((host, origin), True)):
-        listed = ", ".join(host.partition("/")[0] for host in silent)
+        addresses = (host.partition("/")[0] for host in silent)
+        listed = ", ".join("this machine" if is_wildcard(a.strip("[]")) else a for a in addresses)
         text = f"{name} cannot connect to the agents on {listed}"
         run.outbox.log(events.Unreachable(member=name, origin=origin, silent=silent, text=text))
 
