@@ -327,8 +327,7 @@ class Link:
         if connection is not self.dialed:
             self._stop_dialing()
         self.connection, self.dialed, self._greeted_as = connection, None, greeted_as
-        if not connection.is_local:
-            connection.adopt(frame, self._socket.channel.max_unsent_bytes)
+        connection.adopt(frame, self._socket.channel.max_unsent_bytes)
         for conversation in self._conversations.values():
             conversation.unconnected_s = 0.0
         # The peer may wait in a channel that has ended while there was no connection.

@@ -7,6 +7,7 @@ unless it says so. Callbacks of futures may run in the links' thread, and must n
 
 from __future__ import annotations
 
+import heapq
 import math
 import os
 import selectors
@@ -36,7 +37,8 @@ TICK_S = 0.2
 MAX_BATCH = 32  # messages that are handled before other threads get the lock
 # ZeroMQ's signal that a queue has room can get lost in another call, so full queues are retried.
 MIN_RETRY_S, MAX_RETRY_S = 0.001, 0.05
-# ZeroMQ does not say which accepted connection has ended, but sending to it fails soon afterwards.
+# Of an accepted connection that has ended, ZeroMQ tells only the descriptor, which another one may
+# have by now. Sending to the right one fails soon afterwards.
 PROBE_DELAYS_S = (0.001, 0.01, 0.1, 1.0)
 FAREWELL_S = 5.0  # without progress, after which `flush` gives up
 FORGET_S = 60.0  # A peer that is replaced may be a newcomer whose link is just being measured.
@@ -84,7 +86,7 @@ class PeerLinks:
         self._wakeup, self._waker = socket.socketpair()
         self._waker.setblocking(False)
         self._ticked_s, self._retry_s = -math.inf, MIN_RETRY_S
-        self._probes_s: list[float] = []
+        self._probes: list[tuple[float, int]] = []  # a heap of times, each with a descriptor
         self.thread = threading.Thread(target=self._run, name="peer links", daemon=True)
         self.thread.start()
 
@@ -300,11 +302,8 @@ class PeerLinks:
         board, now_s = self._board, time.monotonic()
         if has_news or now_s >= self._ticked_s + TICK_S:
             self._handle_news(now_s)
-        if self._probes_s and now_s >= self._probes_s[0]:
-            self._probes_s = [each for each in self._probes_s if each > now_s]
-            for link in self._links.values():
-                if link.connection is not None and not link.connection.url:
-                    link.ping()
+        if self._probes and now_s >= self._probes[0][0]:
+            self._probe(now_s)
         has_sent = sum(link.flush() for link in list(board.blocked))
         self._retry_s = MIN_RETRY_S if has_sent else min(2 * self._retry_s, MAX_RETRY_S)
         num_broken = len(board.broken)
@@ -319,20 +318,29 @@ class PeerLinks:
                 link.lose(connection)
             del board.broken[:num_broken]
             return 0.0
-        due_s = min(self._ticked_s + TICK_S, *self._probes_s[:1], math.inf)
+        due_s = min(self._ticked_s + TICK_S, self._probes[0][0] if self._probes else math.inf)
         return max(0.0, min(due_s - now_s, self._retry_s if board.blocked else math.inf))
+
+    def _probe(self, now_s: float) -> None:
+        suspects: set[int | None] = {None}
+        while self._probes and self._probes[0][0] <= now_s:
+            suspects.add(heapq.heappop(self._probes)[1])
+        for link in self._links.values():
+            connection = link.connection
+            if connection is not None and not connection.url and connection.descriptor in suspects:
+                link.ping()
 
     def _handle_news(self, now_s: float) -> None:
         self._socket.admit()
-        for is_open, url in self._socket.events():
+        for is_open, url, descriptor in self._socket.events():
             dialed = [pair for pair in self._board.routes.values() if pair[1].url == url]
             for pair in dialed:
                 pair[1].is_answered = is_open
                 if not is_open:
                     self._board.broken.append(pair)
             if not (is_open or dialed):
-                self._probes_s = self._probes_s[:1] or [now_s + PROBE_DELAYS_S[0]]
-                self._probes_s += [now_s + delay_s for delay_s in PROBE_DELAYS_S[1:]]
+                for delay_s in PROBE_DELAYS_S:
+                    heapq.heappush(self._probes, (now_s + delay_s, descriptor))
         if now_s >= self._ticked_s + TICK_S:
             # The time for which this process was suspended or busy does not count against a peer.
             elapsed_s, self._ticked_s = min(now_s - self._ticked_s, 2 * TICK_S), now_s

@@ -57,20 +57,24 @@ class Connection:
     is_local: bool
     url: str = ""  # if this side has dialled
     is_answered: bool = False  # whether the other machine has accepted the dial
-    _descriptor: int = -1
+    descriptor: int | None = None  # if ZeroMQ tells it
     _ends: tuple[Any, Any] | None = None
 
     def adopt(self, frame: zmq.Frame, max_unsent_bytes: int) -> None:
-        """Find the TCP socket on which a frame has arrived."""
-        with suppress(OSError, zmq.ZMQError), borrowed_socket(int(frame.get(zmq.SRCFD))) as tcp:
-            self._descriptor, self._ends = tcp.fileno(), (tcp.getsockname(), tcp.getpeername())
+        """Find the socket on which a frame has arrived."""
+        with suppress(zmq.ZMQError):
+            self.descriptor = int(frame.get(zmq.SRCFD))
+        if self.is_local or self.descriptor is None:
+            return
+        with suppress(OSError), borrowed_socket(self.descriptor) as tcp:
+            self._ends = tcp.getsockname(), tcp.getpeername()
             if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is not None:
                 tcp.setsockopt(socket.IPPROTO_TCP, option, max_unsent_bytes)
 
     def tcp_state(self) -> TcpState | None:
         """Return the kernel's view of the connection, if there is one."""
-        if self._ends is not None:
-            with suppress(OSError), borrowed_socket(self._descriptor) as tcp:
+        if self.descriptor is not None and self._ends is not None:
+            with suppress(OSError), borrowed_socket(self.descriptor) as tcp:
                 # ZeroMQ may have closed the descriptor, and another socket may have its number.
                 if (tcp.getsockname(), tcp.getpeername()) == self._ends:
                     return read_tcp_state(tcp)
@@ -100,7 +104,7 @@ class PeerSocket:
         router.reconnect_ivl, router.reconnect_ivl_max = RECONNECT_MS, MAX_RECONNECT_MS
         router.connect_timeout = int(1000 * RUN_SILENCE_S)  # TCP alone retries ever more rarely.
         self._monitor = self._watch_connections()
-        self.descriptors: list[int] = [each.fd for each in (router, self._zap, self._monitor)]
+        self.descriptors = [int(each.fd) for each in (router, self._zap, self._monitor)]
         self._url, self._path = "", local_path(self._key)
         try:
             self.listen(address)
@@ -179,14 +183,14 @@ class PeerSocket:
             frames.append(self._router.recv(copy=False))
         return route, frames
 
-    def events(self) -> Iterator[tuple[bool, str]]:
-        """Yield whether a connection has opened or ended, and the URL that was dialled or bound."""
+    def events(self) -> Iterator[tuple[bool, str, int]]:
+        """Yield whether a connection has opened or ended, its URL, and its descriptor."""
         while _is_readable(self._monitor):
             event = parse_monitor_message(self._monitor.recv_multipart())
             scheme, _, endpoint = (url := event["endpoint"].decode()).partition("://")
             with suppress(ValueError):
                 url = _normalized(endpoint) if scheme == "tcp" else url
-            yield event["event"] == zmq.EVENT_CONNECTED, url
+            yield event["event"] == zmq.EVENT_CONNECTED, url, event["value"]
 
     def admit(self) -> None:
         """Complete the handshakes of known peers."""

@@ -66,5 +66,5 @@ def combine_serially(combine: Combine, total_N: Tensor, part_N: Tensor) -> None:
     if total_N.numel() <= SERIAL_NUMEL or torch.get_num_threads() == 1:
         combine(total_N, part_N)
         return
-    for pair in zip(total_N.split(SERIAL_NUMEL), part_N.split(SERIAL_NUMEL), strict=True):
-        combine(*pair)
+    for start in range(0, total_N.numel(), SERIAL_NUMEL):
+        combine(total_N[start : start + SERIAL_NUMEL], part_N[start : start + SERIAL_NUMEL])
