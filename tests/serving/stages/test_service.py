@@ -14,7 +14,7 @@ from coterie.errors import JobError
 from coterie.serving.http.response import Refusal
 from coterie.serving.loading.source import Source
 from coterie.serving.replicas.wire import Request, response_from_frames
-from coterie.serving.stages import stage
+from coterie.serving.stages import service, stage
 from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
 from coterie.serving.stages.service import PipelineKeeper, StageSettings
 from coterie.stages.pool import AgentPool, in_process_agent
@@ -112,11 +112,12 @@ def test_without_other_machines_it_is_refused(serve):
         serve(lambda machines: machines.pipelines(1), None, ONE_LAYER_BYTES, can_grow=False)
 
 
-def test_a_spare_machine_takes_the_layers_of_one_that_dies_with_a_request(serve):
+def test_a_spare_machine_takes_the_layers_of_one_that_dies_with_a_request(serve, monkeypatch):
     async def play(machines):
         machines.join("pi", "pc")
         ((victim, _),) = await machines.pipelines(1)
         machines.faults[victim, "run"] = "dies"
+        monkeypatch.setattr(service, "with_batching", pytest.fail)  # Its result is known.
         assert await asyncio.gather(*(machines.infer() for _ in range(5))) == [[2, 4]] * 5
         assert await machines.pipelines(1) == [sorted({"own", "pi", "pc"} - {victim})]
 

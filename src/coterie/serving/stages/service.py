@@ -12,6 +12,7 @@ from functools import partial
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, revise_pipelines
 from coterie.errors import CheckpointError, JobError
 from coterie.serving.http.app import Limits
+from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Frames
@@ -62,6 +63,7 @@ class PipelineKeeper(Keeper):
         self._own_cores = asyncio.Lock()  # Local agents are timed in turn.
         self._own_devices: dict[str, str] = {}
         self._running: dict[str, tuple[PipelinePlan, Pipeline]] = {}
+        self._tested: tuple[MappedWeights, TorchModel] | None = None
         self._lack = ""  # the last reported reason why no pipeline is possible
 
     def use(self, weights: MappedWeights) -> None:
@@ -165,7 +167,7 @@ class PipelineKeeper(Keeper):
             load_stage(stage, outline, cuts, index) for index, stage in enumerate(stages)
         )
         loaded = Stages(stages, self.agents.routes)
-        model = await with_batching(replace(outline.model, version=weights.version), loaded)
+        model = await self._with_batching(weights, loaded)
         on_hang = partial(self.pool.set_hung, plan.name)
         pipeline = Pipeline(model, loaded, self._settings.limits, on_hang)
         if pipeline.lost:
@@ -175,6 +177,16 @@ class PipelineKeeper(Keeper):
         self.pool.join(plan.name)
         if not versions:
             self.on_change(plan.name, "ready", plan.describe())
+
+    async def _with_batching(self, weights: MappedWeights, stages: Stages) -> TorchModel:
+        """Test batching once for each version of the weights, as it takes many round trips."""
+        if self._tested is not None and self._tested[0] is weights:
+            return self._tested[1]
+        untested = replace(self._settings.outline.model, version=weights.version)
+        model = await with_batching(untested, stages)
+        if model.batching.was_tried and not any(each.is_lost for each in stages.agents):
+            self._tested = weights, model
+        return model
 
     async def _send_layers(
         self, plan: PipelinePlan, stages: list[RemoteAgent], weights: MappedWeights
