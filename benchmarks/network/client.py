@@ -19,8 +19,8 @@ from benchmarks.testbed import IsolatedBed
 PORT = 8080
 BURST_INTERVAL_S = 1.0
 MAX_OPEN_REQUESTS = 64
-# A server keeps a request waiting for up to a minute while it lacks a stage.
-RESPONSE_LIMIT_S = 90.0
+# A request waits up to a minute for a stage, and two more minutes if that stage is then lost.
+RESPONSE_LIMIT_S = 190.0
 
 
 def predict(weights: Mapping[str, np.ndarray], x_D: np.ndarray) -> np.ndarray:

@@ -9,6 +9,7 @@ disks on workers and on the first machine, one or two at a time. It passes if al
 - `coterie audit` passes, or each request gets the right prediction or an error that it can retry.
 
 The split workloads have three stages, so a fourth host is a spare, which only has to be connected.
+Their recovery then counts as at least 15 s, which is how long a spare's connection is watched.
 Schedules with the same workload and hosts share a run until one of them fails. A failure's logs are
 kept, with the stack of every thread. A seed fixes the faults, but not their exact timing.
 """
@@ -174,10 +175,10 @@ def report(measured: Sequence[Row]) -> None:
     rows = [{**row, "passed": not row["failure"]} for row in measured]
     print_table("Schedules", rows, "workload", ["passed", "cpu_s"])
     episodes = [{**row, **episode} for row in measured for episode in row["episodes"]]
-    print_table("Seconds until every machine is back", episodes, "workload", ["recovery_s"])
+    print_table("Seconds until every machine is back", episodes, "workload hosts", ["recovery_s"])
     moves = [each for each in episodes if each["kinds"] == "new address" and each["pause_s"]]
     title = "Longest pause of the others after a worker's new address"
-    print_table(title, moves, "workload", ["pause_s"])
+    print_table(title, moves, "workload hosts", ["pause_s"])
     failed = [row for row in measured if row["failure"]]
     print_table("Failures", failed, "workload seed", ["failure"])
 
