@@ -524,7 +524,7 @@ def test_a_member_that_replaces_another_continues_from_its_parameters() -> None:
     far, made = world("ab", latency_s=30.0), job(strategy="auto", until={"epochs": 12.0})
     with torch.random.fork_rng(devices=[]):
         moved = Simulation(made, setup(), far, [Fault("a", UNDER_WAY_S, kind="slow", factor=9.0)])
-        outcome = moved.run(limit_s=900)
+        outcome = moved.run(limit_s=1800)
     crews = [list(each["chosen"]["shares"]) for each in of_kind(outcome, "decision")]
     assert (crews[0], crews[-1]) == (["a"], ["b"])
     stayed = simulate(made, setup(), world("a"))

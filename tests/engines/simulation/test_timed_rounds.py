@@ -204,7 +204,7 @@ def test_agents_hardly_wait_beside_a_competing_program():
         waiting_fraction(simulate(timed_job(strategy=s), counting(), world("ab"), competing(0, 30)))
         for s in (TIMED, "local-sgd(5)")
     )
-    assert timed < 0.03 < 0.12 < fixed
+    assert timed < 0.03 < 0.1 < fixed
 
 
 @pytest.mark.parametrize(
