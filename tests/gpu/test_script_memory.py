@@ -99,7 +99,8 @@ lightning.Trainer(max_epochs=2, devices=1, logger=False).fit(Module(), loader)
 """,
     "scaler": """
 import coterie
-me, scaler = coterie.join(), torch.amp.GradScaler(init_scale=2.0**27)  # It skips the first steps.
+me = coterie.join()
+scaler = torch.amp.GradScaler(init_scale=2.0**27, backoff_factor=2.0**-14)  # It skips a step.
 model, optimizer, loader = me.prepare(model.cuda(), torch.optim.SGD(trained), loader)
 for (inputs,) in loader:
     optimizer.zero_grad()

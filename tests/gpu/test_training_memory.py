@@ -148,7 +148,7 @@ SHAPES = {  # sizes, tokens of an example, whether it recomputes, and options of
 }
 
 
-@pytest.mark.parametrize("shape", in_ci(SHAPES, "float32", "long-recomputed", "full-wide"))
+@pytest.mark.parametrize("shape", in_ci(SHAPES, "float32", "full-wide"))
 def test_a_whole_model_takes_the_predicted_memory(gpu, tmp_path, shape):
     sizes, num_tokens, recomputes, options = SHAPES[shape]
     before_bytes = allocated_bytes()
@@ -177,7 +177,7 @@ STAGES = {  # sizes, shard, bits or None for full training, and how it runs
 }
 
 
-@pytest.mark.parametrize("shape", in_ci(STAGES, "4-bits", "first-full", "last"))
+@pytest.mark.parametrize("shape", in_ci(STAGES, "4-bits", "first-full"))
 def test_a_stage_takes_the_predicted_memory(gpu, tmp_path, shape):
     sizes, place, bits, mode = STAGES[shape]
     tiny_llama.save_llama(tmp_path, **sizes)

@@ -72,7 +72,10 @@ class OpenStep:
     def has_finite_gradient(self) -> bool:
         """Whether there is a gradient on which the script could step."""
         gradients = [] if self.is_dropped else self.gradients()
-        return bool(gradients) and all(bool(g.isfinite().all()) for g in gradients)
+        # `isfinite` would copy each gradient, whereas its largest magnitude takes no memory.
+        values = [g.coalesce().values() if g.is_sparse else g for g in gradients]
+        largest = nn.utils.get_total_norm([each for each in values if each.numel()], math.inf)
+        return bool(gradients) and math.isfinite(largest)
 
     def gradients(self) -> list[Tensor]:
         """Return the gradients that exist."""
