@@ -22,6 +22,7 @@ from coterie.llm.attention import enable_packing
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request
 from coterie.llm.model import load_compact_base
+from coterie.llm.quantized_matrix import ScaledCodes
 from coterie.llm.row_limiter import RECOMPUTING, RowLimiter
 from coterie.llm.size import model_size
 from coterie.llm.step_memory import RowLimits, Shards, StageMode, gpu_training_bytes
@@ -325,3 +326,15 @@ def test_a_run_in_4_bits_opens_in_4_bits(gpu, tmp_path):
     torch.testing.assert_close(model(tokens[None]).logits, expected, rtol=0.02, atol=0.02)
     outputs = Engine(model, tiny_llama.tokenizer()).stream(Request((5, 6, 7, 8), max_tokens=2))
     assert [*outputs][-1].finish_reason
+
+
+@pytest.mark.parametrize("values_per_byte", [1, 2])
+def test_a_quantized_checkpoint_expands_without_float32_values(gpu, values_per_byte):
+    codes = torch.randint(256, (256, 512 // values_per_byte), dtype=torch.uint8)
+    table, scales = torch.randn(256, values_per_byte), torch.rand(256, 8)
+    matrix = ScaledCodes(codes, table, scales, (1, 64), 1 / 127).to(torch.device("cuda"))
+    with gpu.count() as counts:
+        (found,) = matrix.slices(torch.bfloat16)
+    assert counts.peak_bytes < 1.1 * (found.nbytes + 4 * codes.numel())  # with 32-bit indices
+    (expected,) = matrix.slices(torch.float32)
+    torch.testing.assert_close(found.float(), expected, rtol=2**-7, atol=0)
