@@ -31,7 +31,7 @@ MAX_HOSTS = 8  # Linux has room for only 1,024 neighbours in all its namespaces.
 MAX_OPEN_FILES = 1024
 SUM_BYTES = 100_000
 LONG_ROUND_TRIP_S = 1.0
-TIMEOUT_S = 900.0
+TIMEOUT_S = 120.0
 
 
 class Peer:
@@ -55,6 +55,13 @@ class Peer:
         total_N = self._transport.all_reduce(torch.full((SUM_BYTES // 4,), float(self._rank)))
         assert total_N.eq(sum(range(self._size))).all()
 
+    def greet_first(self, contacts: tuple[str, ...]) -> None:
+        """Connect rank 0 with all other peers, and exchange a message on each link."""
+        links, others = self._transport.links, contacts[:1] if self._rank else contacts[1:]
+        links.introduce(others)
+        for echo in [links.echo(contact, 1000) for contact in others]:
+            assert len(echo.result()) == 1000
+
     def count_open_files(self) -> int:
         return len(os.listdir("/proc/self/fd"))
 
@@ -64,7 +71,7 @@ class Group:
 
     def __init__(self, bed: IsolatedBed, pipes: list[Connection]) -> None:
         self.bed, self._pipes, self._version = bed, pipes, 0
-        self._contacts = tuple(self.call("contact"))
+        self.contacts = tuple(self.call("contact"))
 
     def call(self, *request: Any) -> list[Any]:
         for pipe in self._pipes:
@@ -78,7 +85,7 @@ class Group:
 
     def regroup_s(self) -> float:
         self._version += 1
-        return self.time_s("regroup", self._version, self._contacts)
+        return self.time_s("regroup", self._version, self.contacts)
 
     def time_s(self, *request: Any) -> float:
         start_s = time.perf_counter()
@@ -91,8 +98,12 @@ class Group:
 
 
 @contextmanager
-def connected(num_peers: int) -> Iterator[Group]:
-    """Spread peers over hosts that are 150 ms apart, and form their first group."""
+def started(num_peers: int, spreads: bool = False) -> Iterator[Group]:
+    """Start peers on hosts that are 150 ms apart. Peers beyond eight share the last host.
+
+    With `spreads`, they share all hosts but the first. The pings among 64 peers that are spread
+    out overload two cores.
+    """
     names = [f"h{number}" for number in range(min(num_peers, MAX_HOSTS))]
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
@@ -100,13 +111,20 @@ def connected(num_peers: int) -> Iterator[Group]:
         bed, pipes = stack.enter_context(isolated_bed(hosts)), []
         for rank in range(num_peers):
             near, far = Pipe()
+            shared = names[1 + rank % (len(names) - 1)] if spreads else names[-1]
             if (pid := os.fork()) == 0:
-                _serve(bed, names[rank % len(names)], rank, far, folder)
+                _serve(bed, names[rank] if rank < len(names) else shared, rank, far, folder)
             stack.callback(os.waitpid, pid, 0)
             stack.callback(os.kill, pid, signal.SIGKILL)
             pipes.append(stack.enter_context(near))
             far.close()
-        group = Group(bed, pipes)
+        yield Group(bed, pipes)
+
+
+@contextmanager
+def connected(num_peers: int) -> Iterator[Group]:
+    """Start peers, and form their first group, which opens the connections."""
+    with started(num_peers) as group:
         group.regroup_s()
         yield group
 
@@ -129,15 +147,14 @@ def _serve(bed: IsolatedBed, host: str, rank: int, pipe: Connection, folder: str
         os._exit(1)
 
 
-def regrouping() -> Iterator[dict[str, Any]]:
-    for num_peers in (8, 64):
-        with connected(num_peers) as group:
-            figure = f"Forming a group of {num_peers} again"
-            yield group.row(f"{figure} at 150 ms", median(group.regroup_s() for _ in range(5)))
-            # All peers share this machine's cores, which matters less beside a long round trip.
-            for name in list(group.bed.hosts):
-                group.bed.change_link(name, delay_s=LONG_ROUND_TRIP_S / 4)
-            yield group.row(f"{figure} at 1 s", median(group.regroup_s() for _ in range(3)))
+def regrouping(num_peers: int) -> Iterator[dict[str, Any]]:
+    with connected(num_peers) as group:
+        figure = f"Forming a group of {num_peers} again"
+        yield group.row(f"{figure} at 150 ms", median(group.regroup_s() for _ in range(3)))
+        # All peers share this machine's cores, which matters less beside a long round trip.
+        for name in list(group.bed.hosts):
+            group.bed.change_link(name, delay_s=LONG_ROUND_TRIP_S / 4)
+        yield group.row(f"{figure} at 1 s", median(group.regroup_s() for _ in range(3)))
 
 
 def all_reduce() -> Iterator[dict[str, Any]]:
@@ -148,8 +165,7 @@ def all_reduce() -> Iterator[dict[str, Any]]:
 
 
 def many_peers() -> Iterator[dict[str, Any]]:
-    with connected(256) as group:
-        group.regroup_s()
-        group.call("all_reduce")
-        num_files = max(group.call("count_open_files"))
-    yield {"figure": "Open files of one of 256 peers after a sum", "ours": num_files, "tcp": None}
+    with started(256, spreads=True) as group:
+        group.call("greet_first", group.contacts)
+        num_files = group.call("count_open_files")[0]
+    yield {"figure": "Open files of a peer with 255 links", "ours": num_files, "tcp": None}

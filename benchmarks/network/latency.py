@@ -10,27 +10,29 @@ rate of plain TCP after its slow start.
 weights: A machine that joins a server downloads 40 MB, as a whole model and as the layers of a
 stage. Its time is the one that it prints. Plain TCP sends as many bytes on a new connection.
 
-regrouping: 8 and 64 connected peers on eight hosts form a new group, and gather one value from each
-member. The coordinator's messages before and after are left out.
+regroup-8, regroup-64: Connected peers on eight hosts form a new group, and gather one value from
+each member. Of 64 peers, 57 share one host. The coordinator's messages are left out.
 
 all-reduce: Four connected peers sum 100 kB, until the last of them has the result.
 
 tokens: The time between the tokens of a response, from three stages that the server does not hold.
 
-peers: 256 peers on eight hosts form a group twice and sum 100 kB, each with at most 1,024 open
-files.
+peers: A peer with a limit of 1,024 open files exchanges messages with 255 others on other hosts.
+These do not connect to each other, because one machine cannot run all 32,640 links of the group.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio
 from benchmarks.network import commands, groups
 
 # The parts that fork come first, because the others leave threads behind for a moment.
 PARTS = {
-    "regrouping": groups.regrouping,
+    "regroup-8": partial(groups.regrouping, 8),
+    "regroup-64": partial(groups.regrouping, 64),
     "all-reduce": groups.all_reduce,
     "peers": groups.many_peers,
     "bandwidth": commands.bandwidth,
