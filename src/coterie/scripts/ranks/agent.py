@@ -22,14 +22,16 @@ from coterie.machine.addresses import (
     dial,
     format_host_port,
     host_of,
+    is_wildcard,
     peer_endpoint,
+    resolve,
 )
 from coterie.machine.device_speed import measure_flops
 from coterie.machine.devices import visible_gpus
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.torch_device import empty_cache, used_bytes
 from coterie.runs.log.event_text import printable
-from coterie.scripts.ranks.backend.choice import describe_backend
+from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
@@ -50,6 +52,7 @@ POLL_S = 0.2
 REPEAT_S = 2.0  # between equal statuses
 WARM_UP_S, TRIAL_S, NUM_TRIALS = 0.1, 0.8, 3
 GPU_CONTEXT_BYTES = 500_000_000  # of each process, which the allocator does not count
+RUN_HAS_MOVED = "the first machine has a new address, and Gloo and NCCL cannot reconnect"
 
 
 @dataclass(frozen=True)
@@ -122,6 +125,7 @@ class RankAgent:
         self._status = hosting.first_status()
         self._order = RankOrder(attempt=0)
         self._ranks: list[RankProcess] = []
+        self._pinned: set[str] = set()  # see _pinned_addresses
         self._folder: Path | None = None
         self._incoming: dict[int, FileAssembler] = {}  # the snapshot of the next attempt
         self._snapshots = SnapshotSender(client.send_and_wait, hosting.staging_folder)
@@ -168,6 +172,8 @@ class RankAgent:
             self._num_connections = client.num_connections
             if address != host_of(hosting.hello.endpoint):
                 self._update(store_endpoint=AddressStoreServer(address).endpoint)
+            elif self._pinned and self._pinned.isdisjoint(_addresses_of(host_of(client.endpoint))):
+                self._fail_ranks(RUN_HAS_MOVED)
 
     def _dial(self, endpoints: Mapping[str, str]) -> messages.HostReachability:
         host = host_of(self._hosting.access.endpoint) if self._hosting.access else ""
@@ -182,9 +188,7 @@ class RankAgent:
             try:
                 self._start_ranks(order)
             except OSError as error:
-                self._end_ranks()
-                end = RankExit(code=EXIT_FAILED, error=quoted(error), fault="machine")
-                self._update(exits={slot.rank: end for slot in order.slots})
+                self._fail_ranks(quoted(error))
         for process in (each for each in self._ranks if each.rank == 0):
             if order.should_stop:
                 process.request(b"stop")
@@ -208,9 +212,16 @@ class RankAgent:
             variables = torchrun_environment(setup, slot, order.num_nodes)
             variables |= {"OMP_NUM_THREADS": str(num_threads), **identity_environment()}
             self._ranks.append(RankProcess(setup, variables, self._client.send))
+            self._pinned = _pinned_addresses(setup.network)
             self._update(backend=describe_backend(setup.network))
 
+    def _fail_ranks(self, error: str) -> None:
+        self._end_ranks()
+        end = RankExit(code=EXIT_FAILED, error=error, fault="machine")
+        self._update(exits={slot.rank: end for slot in self._order.slots} | self._status.exits)
+
     def _end_ranks(self) -> None:
+        self._pinned = set()
         for process in self._ranks:  # All are killed first, so that none reports another's loss.
             process.kill()
         while self._ranks:
@@ -251,3 +262,18 @@ class RankAgent:
 
     def _update(self, **fields: object) -> None:
         self._status = self._status.model_copy(update=fields)
+
+
+def _pinned_addresses(network: RankNetwork) -> set[str]:
+    """Return the first machine's addresses if a remote rank could not follow it to another one."""
+    if not network.coordinator_host or choose_backend(network) == COTERIE:
+        return set()
+    addresses, store_host = _addresses_of(network.coordinator_host), host_of(network.store_endpoint)
+    return addresses if is_wildcard(store_host) or store_host in addresses else set()
+
+
+def _addresses_of(host: str) -> set[str]:
+    try:
+        return set(resolve(host))
+    except OSError:
+        return {host}

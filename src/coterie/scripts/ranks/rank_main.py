@@ -130,12 +130,22 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
 def _fetching(job: Job, access: RunAccess, link: AgentLink) -> Iterator[None]:
     from coterie.agents.files.run_files import RunFiles
     from coterie.agents.shared_data import rank_data_access
+    from coterie.transport.connection.locator import Locator
     from coterie.transport.fetch.client import FetchClient
 
     run = access.endpoint, JoinKey.parse(access.key), access.name
+
+    def leave_outages_to_agent() -> None:  # What a rank prints counts as the script's output.
+        Locator.of(*run[:2]).tell = lambda text: None
+
+    def connect() -> FetchClient:
+        leave_outages_to_agent()  # A loader's worker has its own locator.
+        return FetchClient(*run)
+
+    leave_outages_to_agent()
     with (
         RunFiles(*run, Path(job.root), Path()),
-        rank_data_access(job, access.name, lambda: FetchClient(*run), link.warn),
+        rank_data_access(job, access.name, connect, link.warn),
     ):
         yield
 
