@@ -32,6 +32,8 @@ class Device:
     spare_bytes: int | None = None  # of these left beside the model: max_batch samples fill them
     cores: float = 1.0  # granted to the agent; with less than one, compressing takes longer
     data_s: float | None = None  # to receive a sample, if the data is on another machine
+    server_latency_s: float = 0.0  # of its link to the parameter server
+    server_bytes_per_s: float | None = None  # None if that link was not measured
 
     def with_data_cost(self, data_s: float | None, batch: int) -> Device:
         """Return a copy that trains no faster than its samples arrive, which they do in parallel.

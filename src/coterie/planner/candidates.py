@@ -240,6 +240,9 @@ def member_sets(world: World) -> Iterable[Members]:
         return islice(_drop_worst(world, everyone, slowest), 1)
     nearby_sets = _drop_worst(world, everyone, farthest)
     sets = [each for nearby in nearby_sets for each in _drop_worst(world, nearby, slowest)]
+    served = [d for d in world.devices if d.server_bytes_per_s and d.max_batch > 0]
+    if nearest := max(served, key=lambda d: d.server_bytes_per_s or 0.0, default=None):
+        sets += _drop_worst(world, (nearest.name,), slowest)
     if (main := world.main_agent) in everyone:
         sets += _drop_worst(world, (main,), slowest)
         sets = [tuple(filter({main, *each}.__contains__, everyone)) for each in sets]

@@ -111,6 +111,8 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
     if isinstance(pipeline, Pipeline) and world.chain:
         crew = pipeline.worker_groups(tuple(shares))[0]
         return explain_stages(replace(pipeline, crew=crew), world)
+    if len(devices) == 1 and chosen.profile.exchange.transport == "server":
+        return f"{next(iter(shares))} trains alone, and communicates only with the server."
     if len(devices) == 1:
         return f"{next(iter(shares))} trains alone, so there is no communication."
     if chosen.profile.has_dynamic_steps:

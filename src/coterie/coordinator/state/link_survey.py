@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 from typing import Literal
 
 from coterie.transport.control.messages import SERVER
-from coterie.world import Link
+from coterie.world import Device, Link
 
 HostPair = tuple[str, str]  # the host that dials, and its target
 
@@ -36,6 +37,12 @@ class LinkSurvey:
         self.measuring_names: set[str] = set()  # the ends that owe the results
         self._queues = defaultdict[str, dict[str, str]](dict)  # the peers, and which end measures
         self._free: dict[str, None] = {}  # agents that may be able to begin a measurement
+
+    def with_server_link(self, device: Device) -> Device:
+        """Return a device with its link to the server, if that was measured."""
+        if (link := self.server_links.get(device.name)) is None:
+            return device
+        return replace(device, server_latency_s=link.latency_s, server_bytes_per_s=link.bytes_per_s)
 
     def is_busy(self, name: str) -> bool:
         """Return whether a measurement of one of an agent's links is open or queued."""

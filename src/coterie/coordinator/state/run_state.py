@@ -125,6 +125,7 @@ class Run(BaseRun):
         members, batch = self.membership.members.values(), self.job.batch
         measured = [m.device.with_data_cost(m.data_s, batch) for m in members if m.device]
         devices = [self.membership.as_observed(device) for device in measured]
+        devices = [self.membership.survey.with_server_link(device) for device in devices]
         names = frozenset(device.name for device in devices)
         links = [link for link in self.measurements.links.values() if link.joins(names)]
         return World(

@@ -188,9 +188,9 @@ def _group_overhead_s(num_bytes: int, group: tuple[str, ...], cohort: Cohort) ->
 
 
 def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
-    """Predict the transfer time of each fragment, which is 0 for a single agent."""
+    """Predict the transfer time of each fragment. A single agent sends only to a server."""
     if cohort.num_members == 1:
-        return [0.0] * len(profile.payloads)
+        return [_alone_s(profile, each, cohort.world.devices[0]) for each in profile.payloads]
     if profile.fast_link_groups is not None:
         return [_between_groups_s(profile, profile.fast_link_groups, cohort)]
     price_at, num_members = profile.exchange.price_at, cohort.num_members
@@ -198,6 +198,13 @@ def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
     if profile.exchange.transport == "server" and not cohort.world.cut_off:
         link_speed = speed_via_server(link_speed, num_members)
     return [price_at(payload, num_members, link_speed) for payload in profile.payloads]
+
+
+def _alone_s(profile: StrategyProfile, payload: Payload, device: Device) -> float:
+    if profile.exchange.transport != "server" or device.server_bytes_per_s is None:
+        return 0.0
+    link_speed = LinkSpeed(device.server_latency_s, device.server_bytes_per_s)
+    return profile.exchange.price_at(payload, 1, link_speed)
 
 
 def speed_via_server(link_speed: LinkSpeed, num_members: int) -> LinkSpeed:
