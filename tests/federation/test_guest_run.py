@@ -1,3 +1,4 @@
+import errno
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from coterie.federation.guest_run import MEMORY_FILE, GuestRun
 from coterie.federation.messages import TO_GUEST, FinalModel, Train, decode, encode
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
+from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.training.serialization import unpack_state
 from tests.support.federations import SmallFederation, net, samples
@@ -49,6 +51,22 @@ def test_a_guest_that_leaves_and_returns_keeps_its_personal_head(tmp_path):
         take_part(terms, tmp_path / name, [final])
     models = {f.name: checkpoint.load(f).files["model.safetensors"] for f in tmp_path.iterdir()}
     assert models["stays"] == models["returns"] != models["new"]
+
+
+def test_a_guest_keeps_the_final_model_until_its_disk_has_space(tmp_path, monkeypatch):
+    write, errors = checkpoint._write, [OSError(errno.ENOSPC, "No space left on device")] * 2
+
+    def write_unless_full(*args):
+        if errors:
+            raise errors.pop()
+        write(*args)
+
+    monkeypatch.setattr(checkpoint, "_write", write_unless_full)
+    monkeypatch.setattr(recorder, "SPACE_RETRY_S", 1e-3)
+    owner = SmallFederation().owner
+    final = FinalModel(ticket=1, payload=to_bytes(owner.first_values_N))
+    take_part(owner.terms(), tmp_path, [final])
+    assert checkpoint.load(tmp_path).files["model.safetensors"]
 
 
 def test_other_installed_code_and_another_model_are_refused(tmp_path):

@@ -180,6 +180,8 @@ class GuestRun:
         self._num_saves += 1
         files = self._files(self._newest)
         self._run.save(CheckpointData(self._num_saves, files, {}), is_logged=False)
+        if self._run.write_error:
+            self._run.await_space()
         if self._run.write_error or (saved := self._run.newest_checkpoint()) is None:
             raise CheckpointError(self._run.write_error)
         return saved / MODEL_FILE

@@ -51,7 +51,7 @@ class WrittenCheckpoint:
             step=self.checkpoint.step,
             num_bytes=sum(map(len, self.checkpoint.files.values())),
             seconds=self.seconds,
-            round=self.checkpoint.meta["round"],
+            round=self.checkpoint.meta.get("round", 0),  # A guest saves none.
             pause_s=self.checkpoint.pause_s,
         )
 
