@@ -447,7 +447,13 @@ def test_an_agent_that_cannot_start_twice_ends_the_run(harness):
     ("fraction", "advice"),
     [
         (0.5, "Lower batch from 32 to 16, which fits according to the measurements"),
-        (0.001, "Lower batch from 32 to 1, which fits according to the measurements"),
+        (
+            0.001,
+            (
+                "Lower batch from 32 to 1. If that is not enough, free some memory, or use a "
+                "smaller model"
+            ),
+        ),
         (0.0, "Lower batch from 32 to 16 or less"),
         (None, "Free some memory, or use a smaller model"),
     ],

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import coterie
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.parameter_vector import ParameterVector
 from coterie.training.serialization import copy_to_cpu
 from coterie.types import Batch
 from tests.agents.profiling import test_layer_costs as layer_costs
@@ -111,3 +112,27 @@ def test_a_script_keeps_the_gpu_that_it_has_chosen(gpu) -> None:
     _, _, loader = me.prepare(network, optim.SGD(network.parameters()), DataLoader(PAIRS))
     assert me.device == str(network[0].weight.device) == str(next(iter(loader))[0].device)
     assert me.device == "cuda:1"
+
+
+@pytest.mark.parametrize(("second", "is_warned"), [("cuda:0", False), ("cuda:1", True)])
+def test_prepare_warns_if_it_moves_layers_off_a_gpu(gpu, capsys, second, is_warned) -> None:
+    gpu.configure(mib="64 64")
+    network = nn.Sequential(*(nn.Linear(2, 2).to(each) for each in ("cuda", second, "cpu")))
+    coterie.join().prepare(network, optim.SGD(network.parameters()), DataLoader(PAIRS))
+    assert ("from cuda:1 to cuda:0" in capsys.readouterr().err) == is_warned
+    assert {str(each.device) for each in network.parameters()} == {"cuda:0"}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64])
+@pytest.mark.parametrize("value", [1.0, math.inf, math.nan])
+def test_checking_gradients_copies_none_of_them(gpu, dtype, value) -> None:
+    parameters = [nn.Parameter(torch.ones(4096, dtype=dtype, device="cuda")) for _ in range(8)]
+    vector = ParameterVector([(str(index), each) for index, each in enumerate(parameters)])
+    assert vector.gradient_sum() == 0
+    for each in parameters[1:]:
+        each.grad = torch.ones_like(each)
+    parameters[3].grad[5] = value
+    with gpu.count() as counts:
+        assert math.isfinite(vector.gradient_sum()) == math.isfinite(value)
+    assert counts.peak_bytes < parameters[0].nbytes
+    assert counts.waits == 1

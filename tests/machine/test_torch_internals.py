@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import logging
 import re
 import subprocess
 import sys
@@ -195,6 +196,16 @@ def test_memory_is_tracked_without_being_allocated():
     with mode, internals.memory_tracker() as tracker:
         module(torch.empty(10**12, 1))
     assert tracker.get_tracker_snapshot("peak")[torch.device("cpu")]["Total"] >= 8 * 10**12
+
+
+def test_a_failure_without_values_is_raised_but_not_logged(caplog, monkeypatch):
+    module, mode = internals.fake_copy(nn.Linear(2, 1, bias=False))
+    logger = logging.getLogger(internals.FAKE_TENSORS)
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    with pytest.raises(RuntimeError), mode:
+        module(torch.empty(1, 3))
+    assert not caplog.records
+    assert not logger.disabled
 
 
 def test_a_float16_matrix_is_applied_in_float32():

@@ -321,5 +321,9 @@ def _batch_advice(job: Job, fitting_fraction: float | None) -> str:
     where = "the loader's batch_size" if job.script else "batch"
     if not fitting_fraction:
         return f"Lower {where} from {batch:,} to {batch // 2:,} or less."
-    fitting = max(1, min(batch - 1, int(batch * fitting_fraction)))
+    if (fitting := min(batch - 1, int(batch * fitting_fraction))) <= 1:  # No estimate is below 1.
+        return (
+            f"Lower {where} from {batch:,} to 1. If that is not enough, free some memory, or use "
+            "a smaller model."
+        )
     return f"Lower {where} from {batch:,} to {fitting:,}, which fits according to the measurements."

@@ -9,9 +9,11 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import logging
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 import torch
@@ -20,6 +22,7 @@ from torch.optim import Optimizer
 from torch.utils import _pytree
 
 COMPILER = "torch._dynamo"
+FAKE_TENSORS = "torch._subclasses.fake_tensor"
 # The releases whose optimizers `defer_compiler` was tested with. It imitates their wrappers.
 DEFERRABLE_RELEASES = ("2.13",)
 COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
@@ -73,7 +76,7 @@ def saved_by(node: Any, name: str, *default: Any) -> Any:
     return getattr(node, f"_saved_{name}", *default)
 
 
-def fake_copy(module: nn.Module) -> tuple[nn.Module, Any]:
+def fake_copy(module: nn.Module) -> tuple[nn.Module, AbstractContextManager[None]]:
     """Copy a module with tensors that have shapes but no values.
 
     Returns:
@@ -83,7 +86,19 @@ def fake_copy(module: nn.Module) -> tuple[nn.Module, Any]:
 
     mode = FakeTensorMode(allow_non_fake_inputs=True)  # such as class weights in a loss
     with FakeCopyMode(mode):
-        return copy.deepcopy(module), mode
+        return copy.deepcopy(module), _without_error_log(mode)
+
+
+@contextmanager
+def _without_error_log(fake_mode: Any) -> Iterator[None]:
+    """Enter a fake mode, which would log the traceback of each error that its caller handles."""
+    logger = logging.getLogger(FAKE_TENSORS)
+    was_disabled, logger.disabled = logger.disabled, True
+    try:
+        with fake_mode:
+            yield
+    finally:
+        logger.disabled = was_disabled
 
 
 def memory_tracker() -> Any:

@@ -234,14 +234,10 @@ class ParameterVector:
 
     def gradient_sum(self) -> float:
         """Reduce all gradients without a copy of them, as a fast test for NaN and infinity."""
-        if self.device.type == "cpu" or self.sparse_dims:
-            gradients = (p.grad for p in self.parameters if p.grad is not None)
-            values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
-        elif self._is_large:  # Joining and converting them would take memory.
-            present = [p.grad for p in self.parameters if p.grad is not None]
-            values = (each for each in [nn.utils.get_total_norm(present)])
-        else:
-            values = (run for _, run in self.gradient_runs())
+        gradients = [p.grad for p in self.parameters if p.grad is not None]
+        if self.device.type != "cpu" and not any(g.is_sparse for g in gradients):
+            return float(nn.utils.get_total_norm(gradients))  # a few launches for all of them
+        values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
         dtype = self.dtype
         sums = [as_real(each).sum(dtype=dtype) for each in values]
         return float(torch.stack(sums).sum()) if sums else 0.0

@@ -270,13 +270,17 @@ def test_a_slow_agent_takes_part_if_the_job_uses_all(harness, strategy):
     assert first_members(use_all=True) == {"a", "b", "c"}
 
 
-def test_a_requested_strategy_that_exchanges_nothing_is_reported(harness):
-    h = harness(until=ENDLESS, strategy="power-sgd(2)")
+@pytest.mark.parametrize(
+    ("strategy", "effect"),
+    [("all-reduce", "has no effect"), ("power-sgd(2)", "alters the updates but saves no time")],
+)
+def test_a_requested_strategy_that_exchanges_nothing_is_reported(harness, strategy, effect):
+    h = harness(until=ENDLESS, strategy=strategy)
     h.sample_s |= {"b": 1.0, "c": 1.0}
     h.connect().run_until_sent(messages.Block)
     assert len(h.run.planning.plan.shares) == 1
     (warning,) = h.events_of("warning")
-    assert "power-sgd(2) has no effect, because a is faster alone" in warning["text"]
+    assert f"{strategy} {effect}, because a is faster alone" in warning["text"]
 
 
 def test_an_optimizer_with_a_closure_refuses_groups_that_share_gradients(harness):

@@ -520,6 +520,21 @@ def raised_by(folder: Path, text: str) -> CodeRaised:
     return message
 
 
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        ("CUDA error: invalid device ordinal", "sees only its own GPU"),
+        ("Attempting to deserialize object on CUDA device 1 but", "sees only its own GPU"),
+        ("Expected all tensors to be on the same device, but found", "COTERIE_DEVICE=cpu"),
+        ("Input type (torch.FloatTensor) and weight type (torch.cuda.FloatTensor)", "me.device"),
+    ],
+)
+def test_a_wrong_device_has_a_remedy_before_and_during_training(tmp_path, text, remedy) -> None:
+    failure = f"raise RuntimeError({text!r})"
+    assert remedy in run(tmp_path, failure, Orders())
+    assert remedy in raised_by(tmp_path, f"for x, y in loader:\n    {failure}").remedy
+
+
 def test_an_exception_in_a_step_is_reported_with_its_traceback(tmp_path: Path) -> None:
     message = raised_by(tmp_path, "for x, y in loader: print(undefined)")
     assert message.reason == "NameError: name 'undefined' is not defined"
@@ -649,6 +664,27 @@ def run_one_epoch(folder: Path, text: str) -> tuple[str, Orders]:
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP)
     orders.orders.extend([MEMBERSHIP.model_copy(update={"version": 2, "at_once": True}), STOP])
     return run(folder, text, orders, "1", num_agents=2), orders
+
+
+@pytest.mark.parametrize(
+    ("exact", "batch_ratio", "is_warned"), [(True, 2, True), (True, 1, False), (False, 2, False)]
+)
+def test_an_exact_run_warns_if_an_agent_skips_its_share(
+    tmp_path, monkeypatch, exact, batch_ratio, is_warned
+) -> None:
+    monkeypatch.setattr("coterie.agents.group.step._batch_ratio", lambda *_: batch_ratio)
+    body = """
+scaler = torch.amp.GradScaler("cpu")
+for (x, y), factor in zip(loader, [1.0, torch.inf, 1.0]):
+    optimizer.zero_grad()
+    scaler.scale(factor * model(x).mean()).backward()
+    scaler.step(optimizer)
+    scaler.update()
+"""
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP, STOP)
+    run(tmp_path, HEAD.replace("=4))", '=4), reduction="mean")') + body, orders, exact=exact)
+    warnings = [each.text for each in orders.sent if isinstance(each, messages.DataWarning)]
+    assert any("skipped its share" in each for each in warnings) == is_warned
 
 
 HEAD_OPTIMIZER = "head = torch.nn.Linear(2, 2)\nother = torch.optim.Adam(head.parameters())\n"

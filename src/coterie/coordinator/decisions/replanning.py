@@ -67,14 +67,16 @@ def decide_plan(run: Run, cause: str) -> None:
 
 
 def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
-    """Warn if the requested strategy has no effect because one agent trains alone."""
+    """Warn if the requested strategy exchanges nothing because one agent trains alone."""
     planning, members = run.planning, tuple(decision.chosen.shares)
     was_alone = planning.plan is not None and len(planning.plan.shares) == 1
     if planning.requested_strategy is None or was_alone:
         return
     if len(members) == 1 and len(decision.world.devices) > 1:
+        is_approximate = bool(approximation_notice(planning.requested_strategy, 1))
+        effect = "alters the updates but saves no time" if is_approximate else "has no effect"
         text = (
-            f"The strategy {run.job.strategy} has no effect, because {members[0]} is faster alone "
+            f"The strategy {run.job.strategy} {effect}, because {members[0]} is faster alone "
             "than with the other agents. To train on all agents anyway, set agents.use_all=true."
         )
         run.outbox.log(events.RunWarning(text=text))

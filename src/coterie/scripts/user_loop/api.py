@@ -209,7 +209,7 @@ class ScriptAgent(ABC):
             prepared, reduction=reduction, checks_data=check_data, stable_shares=stable_shares
         )
         self._model_device = self._choose_device(self.things.model)
-        self.things.model.to(self.device)
+        _move_model(self.things.model, self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start
                 optimizer.load_state_dict(optimizer.state_dict())
@@ -464,6 +464,20 @@ class SingleAgent(ScriptAgent):
 
     def has_begun(self) -> bool:
         return False
+
+
+def _move_model(model: nn.Module, device: str) -> None:
+    """Move a model to one device, with a warning if the script has put layers on another GPU."""
+    before = {each.device for each in model.parameters() if not each.is_cpu}
+    model.to(device)
+    if left := sorted(map(str, before - {device_of(model)})):
+        print(
+            f"{WARNING_PREFIX}me.prepare has moved layers from {' and '.join(left)} to "
+            f"{device_of(model)}, because an agent trains its model on one device. Put the whole "
+            "model on one device, and pass only the models that you train to me.prepare.",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def parse_max_norm(given: Sequence[Any], model: nn.Module) -> float:

@@ -57,6 +57,11 @@ CARRIED_STATE_WARNING = (
     "state from batch to batch, pass stable_shares=True to me.prepare, and reset that state when "
     "its size differs from the batch's, as it does after an agent joins or leaves."
 )
+SKIPPED_SHARE_WARNING = (
+    "An agent has skipped its share of a step, as GradScaler does after an overflow. Each agent "
+    "decides this for itself, so the weights may differ from those of one machine. To avoid "
+    "overflows, lower the scaler's init_scale and raise its growth_interval, or use bfloat16."
+)
 NO_STEP_ERROR = (
     "The script takes batches from the prepared loader without calling optimizer.step(). If it "
     "skips batches that are smaller than batch_size, remove that check, because each agent "
@@ -552,6 +557,8 @@ class ScriptLoop(StepSupply):
     # -- the end of a step ------------------------------------------------------------------------
 
     def _skip_step(self) -> None:
+        if self.batch_ratio > 1 and self.loss_check and self.loss_check.settings.is_exact:
+            self._warn(SKIPPED_SHARE_WARNING)
         self._num_dropped += 1
         self._end_step(self._dropped_error())
 

@@ -15,6 +15,7 @@ from coterie.scripts.adapters.install import adapters_installed
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
 from coterie.scripts.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
+from coterie.tasks.building.references import remedy_for
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
@@ -53,7 +54,9 @@ def run_script(context: ScriptContext) -> str:
             return "the run has ended"
         traceback_text = describe_error(error)
         print(hide_secrets(traceback_text), file=sys.stderr)
-        reason = f"the script raised {quoted(error)}{_remedy(error)}"
+        reason = f"the script raised {quoted(error)}"
+        if remedy := _remedy(error):
+            reason = reason.removesuffix(".") + remedy
         return _report_failure(context, agent, reason, traceback_text)
     return ENDED_LINE
 
@@ -61,6 +64,8 @@ def run_script(context: ScriptContext) -> str:
 def _remedy(error: Exception) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name:
         return f". {install_advice(error.name)}"
+    if advice := remedy_for(error):
+        return f". {advice}"
     return MISSING_FILE if is_remote_agent() and _is_missing_file(error) else ""
 
 

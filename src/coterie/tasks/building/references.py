@@ -46,6 +46,23 @@ _REMEDIES = (
         ),
     ),
     (
+        r"invalid device ordinal|Attempting to deserialize object on CUDA device \d+ but",
+        (
+            "Each of several agents sees only its own GPU. Use 'cuda' without an index, and choose "
+            "the GPUs with CUDA_VISIBLE_DEVICES."
+        ),
+    ),
+    (
+        (
+            r"Expected all tensors to be on the same device"
+            r"|Input type \(torch\.\w+\) and weight type \((?:torch\.cuda|MPS)"
+        ),
+        (
+            "Put all tensors on the model's device, which is me.device in a script. Coterie moves "
+            "a model from the CPU to a GPU unless you set COTERIE_DEVICE=cpu."
+        ),
+    ),
+    (
         r"stack expects each tensor to be equal size",
         "Give all samples the same size, or set task.collate to a function that pads them.",
     ),
