@@ -65,6 +65,21 @@ def best_metric_of(best: BestMetric | None, scores: Sequence[str]) -> BestMetric
     return BestMetric.model_validate(metric)
 
 
+def highest_loss_warning(best: BestMetric | None, scores: Sequence[str]) -> str:
+    """Return a warning if the highest value of a loss selects the best weights by default, or "".
+
+    >>> highest_loss_warning(None, ["val_loss"])
+    'The run keeps the weights with the highest `val_loss`...'
+    """
+    chosen = best_metric_of(best, scores)
+    if chosen == best or chosen.is_lower_better or "loss" not in chosen.metric.lower().split("_"):
+        return ""
+    return (
+        f"The run keeps the weights with the highest `{chosen.metric}`. To keep those with the "
+        f"lowest, name the metric `{TEST_LOSS}`."
+    )
+
+
 def check_best_metric(best: BestMetric | None, scores: Collection[str]) -> None:
     """Raise JobError if the task does not report the metric."""
     if best is not None and best.metric not in (*scores, TEST_LOSS):

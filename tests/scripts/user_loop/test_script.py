@@ -29,6 +29,7 @@ from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.script import run_script
 from coterie.scripts.user_loop.script_files import ScriptFiles, ScriptStatus
+from coterie.scripts.user_loop.tracked_script import open_run
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptEndedEarly
@@ -267,6 +268,30 @@ def test_an_agent_that_was_left_out_reports_no_epoch_that_others_ended(
     assert [kind.split()[1] for kind in orders.kinds() if kind[:5] == "pass "] == [str(back_in)]
     scores = [m.metrics for m in orders.sent if isinstance(m, messages.Scores)]
     assert scores == [{"merit": back_in}]
+
+
+@pytest.mark.parametrize(
+    ("metric", "keys", "num_warnings"),
+    [
+        ("val_loss", {}, 1),
+        ("test_loss", {}, 0),
+        ("glossary", {}, 0),
+        ("val_loss", {"best": {"metric": "val_loss", "mode": "min"}}, 0),
+    ],
+)
+def test_keeping_the_highest_loss_is_reported(tmp_path, metric, keys, num_warnings) -> None:
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), block(3, 1), STOP)
+    text = LOOP.replace("    me.print(", f"    me.score({metric}=number)\n    me.print(", 1)
+    run(tmp_path, HEAD + text, orders, "2", **keys)
+    warnings = [each.text for each in orders.sent if isinstance(each, messages.DataWarning)]
+    assert sum("highest" in each for each in warnings) == num_warnings
+
+
+def test_a_script_alone_reports_once_that_it_keeps_the_highest_loss(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    exec(HEAD + "me.score(loss=2.0)\nme.score(loss=1.0)", {})
+    open_run.close()
+    assert capsys.readouterr().err.count("highest `loss`") == 1
 
 
 def test_a_script_resumes_from_a_checkpoint(tmp_path: Path) -> None:

@@ -313,8 +313,9 @@ class ScriptAgent(ABC):
     def score(self, **metrics: Any) -> None:
         """Report evaluation metrics of the current model, as in `me.score(accuracy=0.9)`.
 
-        The weights with the best value of the first metric are saved as `best.safetensors` in the
-        run's folder, even if agents fail. Only the first agent's call counts.
+        The weights with the highest value of the first metric are saved as `best.safetensors` in
+        the run's folder, even if agents fail. The metric `test_loss` decides only if there is no
+        other, and then its lowest value is best. Only the first agent's call counts.
 
         Args:
             metrics: Numbers, or tensors with one element.

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from coterie.config.best_metric import best_metric_of
+from coterie.config.best_metric import best_metric_of, highest_loss_warning
 from coterie.errors import quoted
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoints.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
@@ -22,6 +22,7 @@ from coterie.runs.folder.find_run import reserve_folder
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
+from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.scripts.user_loop.multi_optimizer import optimizers_of
@@ -49,6 +50,8 @@ class SingleScores:
         path = run.folder / BEST_FILE
         if not self._num_scores:
             print(f"The best weights are kept in {path}", file=sys.stderr, flush=True)
+            if warning := highest_loss_warning(None, [*metrics]):
+                print(f"{WARNING_PREFIX}{warning}", file=sys.stderr, flush=True)
         self._num_scores += 1
         score = BestScore.of(metrics, best_metric_of(None, [*metrics]), 0, self._num_scores)
         self._log(run, events.Scores(metrics=metrics, member="alone", round=self._num_scores))
