@@ -331,3 +331,15 @@ def test_a_staying_machine_leaves_a_run_that_was_replaced(start_run):
     run_id = request_grant(run.endpoint, (owner.id, owner.keys), REQUEST).run_id
     endpoints = (run.endpoint, start_run("stranger").endpoint, start_run().endpoint)
     assert [machine._is_replaced(owner, at, run_id) for at in endpoints] == [False, False, True]
+
+
+def test_an_agent_whose_run_was_replaced_has_not_failed(start_run, monkeypatch):
+    program = "import time; time.sleep(600)"
+    monkeypatch.setattr(stay, "JOIN_COMMAND", (sys.executable, "-Sc", program))
+    monkeypatch.setattr(stay, "POLL_S", 0.01)
+    monkeypatch.setattr(stay, "CHECK_S", 0)
+    monkeypatch.setattr(stay.StayingMachine, "_is_replaced", lambda *_: True)
+    run, told = start_run(), []
+    join_code.pair(str(run.code), run.endpoint, "laptop", False, [])
+    stay.StayingMachine(PairingStore(), REQUEST, told.append).poll([])
+    assert told[-1] == "Waiting for the next run."

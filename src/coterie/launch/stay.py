@@ -113,7 +113,7 @@ class StayingMachine:
                 if self.clock() >= check_s and agent.poll() is None:
                     if self._is_replaced(owner, endpoint, grant.run_id):
                         self.tell(f"{owner.peer.name} has started another run instead of this one.")
-                        break
+                        return 0
                     check_s = self.clock() + CHECK_S
         finally:
             _stop(agent)
