@@ -59,7 +59,7 @@ API = {
     "sklearn.Classifier sklearn.Regressor",
     "Strategies": " ".join(["parse", *map(exported_name, TRANSFORMS)]),
     "Exceptions": "CoterieError JobError StrategyError JoinError TrainingError UserCodeError "
-    "NonFiniteError CheckpointError KnowledgeUpdateError Aborted Unavailable",
+    "NonFiniteError CheckpointError KnowledgeUpdateError Aborted PeerUnreachable Unavailable",
 }
 
 

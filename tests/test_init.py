@@ -47,6 +47,7 @@ PUBLIC = [
     "NonFiniteError",
     "Only",
     "Outer",
+    "PeerUnreachable",
     "PerCentre",
     "Prototypes",
     "QLearning",

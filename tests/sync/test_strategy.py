@@ -282,7 +282,7 @@ def test_divisible_payloads_are_priced_in_parts() -> None:
 
 def test_price_is_that_of_the_payload() -> None:
     links = (Link("a", "b", 0.25, 28.0),)
-    assert chain(Reduce()).price(LAYOUT, 2, links) == pytest.approx(2 * 0.25 + 1.0 / 0.9)
+    assert chain(Reduce()).price(LAYOUT, 2, links) == pytest.approx(0.25 + 1.0 / 0.9)
     assert chain(Reduce()).price(LAYOUT, 1, ()) == 0.0
 
 

@@ -54,7 +54,7 @@ OPTION_SECTIONS = {
     "federate": {EVERYDAY: "simulate invite resume set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
-        "This machine": "memory threads root allow",
+        "This machine": "all-gpus memory threads root allow",
         "Federated learning": "data yes edge",
     },
     "init": {

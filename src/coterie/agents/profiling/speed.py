@@ -78,7 +78,8 @@ def probe_steps(
         check_s = yield from trial.warm_up()
     else:  # Even one sample takes long, and the task itself keeps within the free memory.
         is_checked = records is not None or effort.predicts
-        check_s = (yield from _time_products(learner.setup.device)) if is_checked else MIN_STEP_S
+        check = _time_products(learner.setup.device, CHECK_WIDTH)
+        check_s = (yield from check) if is_checked else MIN_STEP_S
     small_bytes = trial.saved.get(trial.small, 0)
     largest_bytes = small_bytes / trial.small * large  # parameters count in it
     estimate, warning = yield from _estimate_memory(learner, large, largest_bytes, free_bytes)
@@ -125,7 +126,7 @@ def _guess_profile(
     )
 
 
-def _counted_sample_s(learner: ModelLearner, check_s: float, width: int = CHECK_WIDTH) -> float:
+def _counted_sample_s(learner: ModelLearner, check_s: float, width: int) -> float:
     """Return the time of a sample's multiplications, at the speed of `_time_products`."""
     # A weight is multiplied in both passes, and once more for its own gradient.
     per_token = sum(p.numel() * (2 + p.requires_grad) for p in learner.model.parameters())
@@ -168,7 +169,7 @@ class _Trial:
             return None
         if learner.setup.device != "cpu" or task.dtype != torch.float32:
             return None
-        sample_s = _counted_sample_s(learner, check_s)
+        sample_s = _counted_sample_s(learner, check_s, CHECK_WIDTH)
         if sample_s <= self._effort.max_sample_s:
             return None
         return StepTimes(timings=((1, sample_s),), saved_bytes={1: 0}, chain=(), check_s=check_s)
@@ -195,7 +196,7 @@ class _Trial:
         return StepTimes(timings=tuple(timings), saved_bytes=saved, chain=chain, check_s=check_s)
 
 
-def _time_products(device: str, width: int = CHECK_WIDTH) -> effects.EffectGenerator[float]:
+def _time_products(device: str, width: int) -> effects.EffectGenerator[float]:
     """Time a fixed number of matrix products, which shows whether a device's speed has changed."""
     matrix = torch.ones(width, width, device=device)
     matrix @= matrix  # The first product also loads the kernel.
