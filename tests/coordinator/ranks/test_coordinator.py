@@ -285,6 +285,19 @@ def test_ranks_restart_without_one_end_of_a_broken_link():
     assert (name, notice.reason) == ("pc", f"It cannot connect to {HOME}.")
 
 
+def test_two_machines_with_the_same_private_address_test_their_link():
+    cluster = Cluster({HOME: 1, "mac": 1, "pc": 1})
+    for name in ("mac", "pc"):
+        agent = cluster.run.membership.members[name]
+        agent.hello = agent.hello.model_copy(update={"machine_id": name})
+        cluster.report(name, store_endpoint="192.168.1.2:1")
+    cluster.wait(3)
+    cluster.report("pc", exits={cluster.ranks["pc"][0]: CUT_OFF})
+    cluster.wait(3)
+    probes = {n: {*m.endpoints} for n, m in cluster.sent if isinstance(m, messages.ProbeHosts)}
+    assert probes == {HOME: {"mac", "pc"}, "mac": {HOME, "pc"}, "pc": {HOME, "mac"}}
+
+
 def test_running_ranks_say_which_silent_agent_they_wait_for():
     cluster = Cluster()
     cluster.wait(30)

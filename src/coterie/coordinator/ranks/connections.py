@@ -42,7 +42,10 @@ def record_dials(run: RanksRun, name: str, message: messages.HostReachability) -
 def _request_dials(run: RanksRun) -> None:
     run.dials.until_s = run.now_s + RESPONSE_S
     stores = {name: status.store_endpoint for name, status in run.statuses.items()}
-    for name, own in stores.items():
-        if others := {n: each for n, each in stores.items() if host_of(each) != host_of(own)}:
+    # Machines behind different routers can have the same private address.
+    members = run.membership.members
+    hosts = {name: (host_of(each), members[name].hello.machine_id) for name, each in stores.items()}
+    for name, own in hosts.items():
+        if others := {n: each for n, each in stores.items() if hosts[n] != own}:
             run.dials.awaited.add(name)
             run.outbox.send(name, messages.ProbeHosts(endpoints=others))
