@@ -72,7 +72,7 @@ class Trial:
         blocks = (e for e in read(found.folder / "events.jsonl") if e["kind"] == "block")
         if not any(len(block["shares"]) == 2 for block in blocks):
             return False, "one agent has trained alone"
-        passed, detail = compare(*(_learned(run, "2.weight") for run in (found, expected)))
+        passed, detail = compare(_learned(found, "2.weight"), _learned(expected, "2.weight"))
         return passed, detail + (", on two GPUs" if len(visible_gpus()) > 1 else "")
 
     def fine_tune(self) -> Outcome:

@@ -169,7 +169,7 @@ def _smallest_kept(weights_RV: Tensor, samplings: Sequence[Sampling]) -> Tensor 
     values = [
         [s.min_p, s.top_p, s.top_p == 1, n > 0] for s, n in zip(samplings, counts, strict=True)
     ]
-    min_p, top_p, keeps_all, is_cut = _upload(values, torch.float32, weights_RV).t()[..., None]
+    min_p, top_p, keeps_all, is_cut = _upload(values, torch.float32, weights_RV).chunk(4, 1)
     if not any(counts):
         return min_p
     largest_RK = weights_RV.topk(max(counts)).values

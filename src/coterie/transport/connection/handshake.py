@@ -43,7 +43,8 @@ class HandshakeMonitor:
             # The default address contains a file descriptor, which a closed socket may have had.
             f"inproc://monitor-{uuid.uuid4()}",
         )
-        self._blocking = zmq.Socket.shadow(self.socket.underlying)  # also if it is asynchronous
+        # This view blocks even if the socket is asynchronous.
+        self._blocking: zmq.Socket[bytes] = zmq.Socket.shadow(self.socket.underlying)
         self._num_failures = 0  # in a row
 
     def read(self) -> Handshake:
