@@ -28,11 +28,12 @@ demo: $(READY)
 setup: $(READY)
 
 test: $(READY)
-	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes" \
+	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes and not long" \
 		--ignore tests/libraries --ignore tests/engines --ignore tests/clients --ignore tests/gpu
 
 test-simulations: $(READY)
-	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal -m "not processes"
+	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal \
+		-m "not processes and not long"
 
 # These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)

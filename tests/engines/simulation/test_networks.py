@@ -82,6 +82,17 @@ def test_every_machine_returns_and_no_sample_is_lost(seed):
     assert not [event for event in run.of("warning") if "formed again" in event["text"]]
 
 
+def test_a_group_that_is_replaced_during_an_overlapping_synchronisation_is_not_joined():
+    faults = [
+        Fault("d", 43.8, 1.0, "move"),
+        Fault("d", 66.1, 15.0),
+        Fault("b", 77.2, 0.2, "sleep"),
+        Fault("b", 79.7, 4.0, "offline"),
+    ]
+    run = Run("streaming-diloco(4, 2)", faults, minutes=1.8).check()
+    assert not [event for event in run.of("warning") if "formed again" in event["text"]]
+
+
 @pytest.mark.parametrize("kind", ["move", "outage", "sleep", "pair"])
 def test_the_others_pause_for_at_most_five_virtual_seconds(kind):
     run = Run("all-reduce", [Fault("b", BEGUN_S, 10.0, kind, peer="c")], minutes=1.2).check()

@@ -159,7 +159,9 @@ class Worker(GroupMember):
         else:
             yield from finish_sync(self)
             yield from self.send_report()
-            yield from join_group(self, membership)
+            # If that synchronisation was aborted, this agent has joined a newer group meanwhile.
+            if membership.version > self.membership.version:
+                yield from join_group(self, membership)
 
     def _handle_group_order(self, order: Any) -> effects.EffectGenerator[None]:
         match order:
