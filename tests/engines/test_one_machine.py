@@ -57,14 +57,19 @@ def test_best_weights_travel_with_each_copy() -> None:
     assert run.sent_best_rounds[-1] == run.best_rounds[-1]
 
 
+def first_scores_s() -> float:
+    return next(e["time_s"] for e in Alone().run(LIMIT_S).events if e["kind"] == "scores")
+
+
 def test_best_weights_are_sent_before_the_group_changes(costly_copies) -> None:
-    run = Alone(Fault("c", 22.0, 0.5))
-    run.run(LIMIT_S)
+    run = Alone(Fault("a", first_scores_s() + 0.1, None, "slow", 20.0))
+    groups = [event["members"] for event in run.run(LIMIT_S).events if event["kind"] == "term"]
+    assert [*groups[-1]] != ["a"]
     assert run.sent_best_rounds[0] < run.sent_best_rounds[-1] == run.best_rounds[-1]
 
 
 def test_a_successor_learns_the_lost_best_weights_again(costly_copies) -> None:
-    run = Alone(Fault("a", 24.0))
+    run = Alone(Fault("a", first_scores_s() + 0.1))
     outcome = run.run(LIMIT_S)
     assert [e["resumed_round"] for e in outcome.events if e["kind"] == "takeover"] == [0]
     assert run.best_rounds.count(run.best_rounds[0]) == 2

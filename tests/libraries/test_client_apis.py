@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 from functools import partial
 
 import pytest
@@ -443,5 +444,5 @@ def test_other_replicas_continue_a_stream_at_the_same_byte(app, script, path):
             for each in (disturbed, undisturbed)
         ]
         assert tokens[0] == tokens[1]
-    else:
-        assert disturbed.body == undisturbed.body
+    else:  # Comments keep the connection open if the retries take long.
+        assert re.sub(rb"(?m)^:.*\n\n", b"", disturbed.body) == undisturbed.body
