@@ -314,7 +314,8 @@ def replan_if_better(run: Run) -> bool:
 def check_plan(run: Run) -> None:
     """Update the estimates if that is due, and record a reason to replan if there is one."""
     planning = run.planning
-    if planning.plan is None or planning.replan_cause:
+    # The plan of an aborted group may name lost agents, and the recovery replaces it.
+    if planning.plan is None or planning.replan_cause or run.membership.is_aborted:
         return
     is_early = run.now_s < planning.last_replan_check_s + REPLAN_INTERVAL_S
     if (is_early and not has_sudden_change(run)) or awaits_more_jumps(run):
