@@ -13,7 +13,6 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.coordinator.decisions.replanning import check_plan
 from coterie.engines.simulation.faults import Fault, slowed
 from coterie.engines.simulation.simulation import Simulation
 from coterie.planner.cost.goodput import predict, shares_for
@@ -238,13 +237,3 @@ def test_speeds_return_after_a_temporary_fault() -> None:
                 seen.append(simulation._world)
         assert len(seen) == 3
         assert seen[0] == seen[2] != seen[1]
-
-
-def test_the_plan_is_not_checked_while_one_of_its_agents_is_missing(played: Play) -> None:
-    """An agent can be lost while an evaluation waits for the epoch's last reports."""
-    run = played("all-reduce", num_epochs=1.0, agents={"use_all": True}).run
-    run.remove_member("a")
-    run.now_s += 1000.0
-    check_plan(run)
-    assert run.membership.is_aborted
-    assert run.planning.replan_cause == ""

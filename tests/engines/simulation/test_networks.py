@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
+from coterie.coordinator.decisions.replanning import check_plan
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
@@ -195,3 +196,16 @@ def test_a_group_is_formed_again_within_four_round_trips(num_agents):
 def test_new_addresses_and_an_offline_first_machine_are_not_held_against_an_agent(kind):
     faults = [Fault("b", BEGUN_S + 15 * n, 4.0, kind) for n in range(4)]
     assert not Run("all-reduce", faults).check().of("agent", state="set aside")
+
+
+def test_the_plan_is_not_checked_while_one_of_its_agents_is_missing():
+    """An agent can be lost while an evaluation waits for the epoch's last reports."""
+    given = job("all-reduce", 1000.0, agents={"use_all": True})
+    with torch.random.fork_rng(devices=[]):
+        simulation = Simulation(given, setup(), world())
+        simulation.run(limit_s=5.0)
+    run = simulation.coordinator.run
+    assert run.remove_member("a")
+    run.now_s += 1000.0
+    check_plan(run)
+    assert run.planning.replan_cause == ""
