@@ -6,6 +6,7 @@ agents would not fit on one machine.
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import signal
@@ -131,6 +132,7 @@ def connected(num_peers: int) -> Iterator[Group]:
 
 def _serve(bed: IsolatedBed, host: str, rank: int, pipe: Connection, folder: str) -> NoReturn:
     try:
+        gc.freeze()  # Collecting the parent's files would close descriptors that are used again.
         os.closerange(3, pipe.fileno())
         os.closerange(pipe.fileno() + 1, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_OPEN_FILES, MAX_OPEN_FILES))
