@@ -69,6 +69,7 @@ def start(desk, text, *options):
     return desk.start("run", "--agents", 2, "--json", "--runs", desk.runs, *options, "small.py")
 
 
+@pytest.mark.long
 def test_twenty_losses_give_the_mean_gradient_of_the_ranks(desk):
     shutil.copy(losses.__file__, desk.folder)
     end = desk.finish(start(desk, TWENTY_LOSSES, "--exact", "--ranks", 3))

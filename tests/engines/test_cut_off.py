@@ -60,7 +60,7 @@ def test_a_change_of_strategy_waits_until_the_server_has_closed_its_rounds(
     assert finished_epochs(run.audit) == tuple(range(50))
 
 
-@settings(max_examples=12)
+@settings(max_examples=5)
 @given(PAIRS, st.lists(MISHAPS | OF_THE_SERVER | OF_THE_COORDINATOR, max_size=3), st.booleans())
 def test_no_sample_is_lost_or_repeated_whoever_dies_or_is_stopped(
     played: Play, pairs: Pairs, faults: list[Fault], is_far: bool

@@ -13,6 +13,7 @@ from tests.support.split_runs import await_event, check_undisturbed, kill_coordi
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.long
 def test_local_stages_that_python_started_resume_within_an_epoch(tmp_path):
     job, brake, starts = write_job(tmp_path, agents=2, checkpoint_every_s=1), tmp_path / "brake", []
 

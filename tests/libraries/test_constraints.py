@@ -340,6 +340,7 @@ def test_a_split_model_continues_after_it_loses_the_stage_that_samples(tokenizer
         assert len(cluster.keeper.plan.stages) == 2
 
 
+@pytest.mark.long
 def test_preempted_responses_keep_their_state(tokenizer, tmp_path):
     padded_model(tokenizer).bfloat16().save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)

@@ -55,6 +55,7 @@ def list_modules(folder, *kinds):
     write(folder / "1_Pooling/config.json", {"pooling_mode_mean_tokens": True})
 
 
+@pytest.mark.long
 def test_pairs_have_their_token_types_also_in_an_export(tmp_path):
     reference = save(tmp_path, bert("BertForSequenceClassification", initializer_range=0.5))
     model = open_model(tmp_path, device="cpu")

@@ -153,6 +153,7 @@ def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url,
         assert page.evaluate("document.documentElement.scrollWidth") == 340
 
 
+@pytest.mark.long
 def test_the_buttons_save_and_stop_a_real_run_which_is_shown_afterwards(page, desk, monkeypatch):
     monkeypatch.setenv("COTERIE_DASHBOARD_PORT", "0")
     job = desk.job(until={"minutes": 10}, checkpoint_every_s=999)
