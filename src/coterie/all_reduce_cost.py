@@ -17,7 +17,7 @@ class AllReducePlan(NamedTuple):
 def choose_all_reduce(
     num_bytes: float, num_machines: int, round_trip_s: float, bytes_per_s: float
 ) -> AllReducePlan:
-    """Return the faster method for machines that can each send `bytes_per_s`.
+    """Choose the faster all-reduce method for a vector and a link, and predict its time.
 
     With `direct`, each machine sends its vector to all others, which takes half a round trip. With
     `scatter`, each machine sums one part and sends it to the others. That takes a round trip, and

@@ -58,7 +58,11 @@ def _whole(value: Any) -> Any:
 
 
 def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
-    """Return the library's mask, but defer that of a window over a whole row without padding."""
+    """Create an attention mask as transformers does, except for one case that would be large.
+
+    The sliding-window mask of a single unpadded sequence is not built here. The attention function
+    builds only the band that it needs.
+    """
     import transformers
 
     make = transformers.AttentionMaskInterface()[PLAIN]

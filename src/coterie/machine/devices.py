@@ -1,4 +1,4 @@
-"""The devices that PyTorch offers on this machine, for processes that have not imported it.
+"""Finds out which GPUs PyTorch can use, without importing PyTorch into this process.
 
 Only PyTorch knows which GPUs it can use, so a child process asks it. The question takes seconds. It
 is therefore skipped on a machine without any sign of a GPU, and later children inherit the answer.

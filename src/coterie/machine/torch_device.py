@@ -140,7 +140,7 @@ def device_free_bytes(device: str) -> int:
 
 
 def used_bytes(device: str) -> int:
-    """Return the memory of a device that this process uses, without its allocator's cache."""
+    """Return the bytes that this process uses on a device, excluding PyTorch's cached blocks."""
     if (backend := _backend(device)) is torch.cpu:
         return psutil.Process().memory_info().rss
     if backend is torch.mps:

@@ -102,7 +102,10 @@ class RemoteAgent:
         self.link = probe.estimate()
 
     def add_transfer(self, num_bytes: int, seconds: float, is_alone: bool) -> None:
-        """Correct the bandwidth. A transfer that shared the coordinator's link only raises it."""
+        """Update the estimated bandwidth to this agent from a finished transfer.
+
+        Unless `is_alone`, other transfers may have slowed it, so it can only raise the estimate.
+        """
         if self.link is not None:
             corrected = self.link.corrected(num_bytes, seconds)
             self.link = corrected if is_alone else max(self.link, corrected)

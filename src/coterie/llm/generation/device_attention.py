@@ -118,7 +118,9 @@ class DeviceBatch:
 
 
 def padded_groups(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
-    """Group the indices of sequences, so that no group has more than `max_tokens` once padded.
+    """Divide sequences into batches of at most `max_tokens` with padding, and return the indices.
+
+    A sequence that is longer than the limit gets a batch of its own.
 
     >>> padded_groups([10, 900, 30, 20], max_tokens=1000)
     [[1], [0, 2, 3]]

@@ -323,7 +323,7 @@ def read_stored(
 
 
 def usable_device(device: str | None) -> str:
-    """Return the named device or else the best one, or raise `JobError` if it is unavailable."""
+    """Return `device`, or the best one if none is given. Raise `JobError` if it is unavailable."""
     if device is None or device == "":
         return best_device()
     with _device_errors(device):

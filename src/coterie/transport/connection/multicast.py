@@ -95,7 +95,10 @@ class Advertisement:
         self._reopen([])
 
     def _reopen(self, hosts: list[str]) -> None:
-        """Use other interfaces. Only the newest releases of zeroconf have `update_interfaces`."""
+        """Restart zeroconf on the network interfaces that have these addresses.
+
+        Its `update_interfaces` would avoid the restart, but only the newest releases have it.
+        """
         former, self._zeroconf, self._hosts, self._properties = self._zeroconf, None, hosts, None
         if former is None and not hosts:
             return

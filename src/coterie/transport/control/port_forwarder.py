@@ -324,7 +324,10 @@ class _OneWayCopy:
             self.done.set_result(None)
 
     def _resume(self, deadline_s: float) -> None:
-        """Read again once the target has caught up. A message without an end never lets it."""
+        """Resume forwarding once the receiving service has read its queued messages.
+
+        The connection is closed at the deadline, because a client might never finish its message.
+        """
         if self.done.done():
             return
         if not self._must_wait(0):

@@ -390,7 +390,7 @@ class Talk:
         return self._start(change, done)
 
     def receive(self, target: Target, lane: int) -> Future[memoryview]:
-        """Receive the next message."""
+        """Start receiving the peer's next message on a lane, and return a future for its bytes."""
         done = Future[memoryview]()
 
         def change() -> None:

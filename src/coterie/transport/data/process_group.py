@@ -282,7 +282,10 @@ class _OnGpus(NamedTuple):
 
 
 class _Membership(NamedTuple):
-    """The current group. An abandoned thread may add a subgroup to it, but not to a later one."""
+    """The members of the current group, and the subgroups that they have formed.
+
+    Each new group gets its own instance, so a thread of an aborted round cannot change it.
+    """
 
     name: str
     members: tuple[str, ...]
