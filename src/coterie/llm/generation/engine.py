@@ -46,6 +46,7 @@ class EngineOptions:
     max_running: int = 32  # the requests that are computed together
     cache_bytes: int | None = None  # for all caches and snapshots, which also limits the context
     max_batch_tokens: int | None = None  # the tokens of one forward pass
+    speculates: bool = True  # whether passes also verify drafted tokens
 
 
 class Engine(BaseEngine):
