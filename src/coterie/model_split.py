@@ -42,6 +42,8 @@ class PartSize:
     packed_bytes: int = 0
     mixed_values: int = 0  # that autocast keeps besides `saved_values`, in units of 16 bits
     score_heads: int = 0  # of attention without a fused kernel, which scores all pairs of tokens
+    bytes_in_8_bits: int = 0  # of all weights after rounding to integers, or 0 if it is not known
+    bytes_in_4_bits: int = 0
 
     def cached_values(self, context_tokens: int) -> tuple[int, int]:
         """Return the values that are cached per token and per sequence.
@@ -158,6 +160,7 @@ class Generation:
     context_tokens: int
     batch_tokens: int = 256
     bits: int | None = None
+    uses_integers: bool = True  # for 8 and 4 bits, instead of the formats of bitsandbytes
 
 
 @dataclass(frozen=True)
@@ -170,6 +173,8 @@ class PlannedStage:
     recomputes: bool
     peak_bytes: int
     cache_bytes: int = 0  # the part of that which a server has for its caches
+    num_in_flight: int = 1  # the micro-batches whose activations it has room for
+    copies_state: bool = False  # whether it has room to copy its trained state for a snapshot
 
 
 @dataclass(frozen=True)
@@ -190,6 +195,11 @@ class SplitPlan:
     def stages(self) -> tuple[PlannedStage, ...]:
         """The stages of all pipelines."""
         return tuple(stage for pipeline in self.pipelines for stage in pipeline)
+
+    @property
+    def shards(self) -> tuple[Shard, ...]:
+        """The shards of each pipeline."""
+        return tuple(stage.shard for stage in self.pipelines[0])
 
 
 def max_in_flight(num_later_stages: int, num_spare: int = 1) -> int:

@@ -867,8 +867,7 @@ _SERVERS = (
         ),
         Restriction(
             "machines",
-            "`--stages`, `--agents`, `--memory`, `--bits`, `--listen`, `--invite` or "
-            "`--engine ray`",
+            "`--stages`, `--agents`, `--memory`, `--listen`, `--invite` or `--engine ray`",
             "Stages and other machines receive the weights of a single run.",
             "Remove the option, or start a server for each adapter.",
         ),

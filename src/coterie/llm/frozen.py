@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 import torch.nn.functional as F
@@ -24,7 +24,11 @@ _scratch = threading.local()  # reused, because page faults cost more than the c
 
 
 class StoredMatrix(Protocol):
-    """A matrix in any compact format."""
+    """A matrix in any compact format.
+
+    It may also offer `rows(numbers)` for lookups, and `multiply(rows_TI)` for products that need no
+    gradient. That returns `rows_TI @ matrix.T` in the inputs' type, or None to decline them.
+    """
 
     @property
     def nbytes(self) -> int:
@@ -297,11 +301,21 @@ def _product(inputs: Tensor, weight: Tensor, bias: Any, transposes: bool) -> Ten
     matrix, shape, flips = weight.matrices[0], weight.shape, transposes
     if isinstance(matrix, Transposed):
         matrix, shape, flips = matrix.original, shape[::-1], not transposes
-    outputs: Tensor = _Product.apply(inputs, matrix, shape, flips)  # type: ignore[no-untyped-call]
+    outputs = _own_product(inputs, matrix) if flips else None
+    if outputs is None:
+        outputs = cast(Tensor, _Product.apply(inputs, matrix, shape, flips))  # type: ignore[no-untyped-call]
     if weight.update is not None:
         left, right = weight.update
         outputs = outputs + (inputs @ right.T @ left.T if transposes else inputs @ left @ right)
     return outputs if bias is None else outputs + bias
+
+
+def _own_product(inputs: Tensor, matrix: StoredMatrix) -> Tensor | None:
+    multiply = getattr(matrix, "multiply", None)
+    if multiply is None or not inputs.numel() or (inputs.requires_grad and torch.is_grad_enabled()):
+        return None
+    rows_TO: Tensor | None = multiply(inputs.detach().reshape(-1, inputs.shape[-1]))
+    return None if rows_TO is None else rows_TO.reshape(*inputs.shape[:-1], -1)
 
 
 def _embedding(tokens: Tensor, weight: FrozenWeight, **options: Any) -> Tensor | None:

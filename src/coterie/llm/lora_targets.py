@@ -63,12 +63,19 @@ def expert_weights(module: nn.Module) -> list[Tensor]:
     return [each for each in own if each.ndim == 3 and min(each.shape) > 1]
 
 
-def _default_layers(module: nn.Module, width: int) -> Iterator[nn.Module]:
+def routers(module: nn.Module) -> list[nn.Module]:
+    """Return the children of a module that choose or weight its experts."""
     children = [*module.children()]
     counts = {child: count for child in children if (count := _num_experts(child, children))}
+    others = (child for child in children if counts and child not in counts)
+    return [child for child in others if _is_gate(child, (1, *counts.values()))]
+
+
+def _default_layers(module: nn.Module, width: int) -> Iterator[nn.Module]:
+    children, gates = [*module.children()], routers(module)
     is_recurrent = any(isinstance(child, nn.Conv1d) for child in children)
     for child in children:
-        if child in counts or any(_is_gate(child, (1, count)) for count in counts.values()):
+        if child in gates or _num_experts(child, children):
             continue
         if (sizes := _linear_sizes(child)) is None:
             yield from _default_layers(child, width)

@@ -18,6 +18,7 @@ from coterie.llm.cache_size import CacheSize, cache_sizes
 from coterie.llm.description import blocks_of, encoder_tensors
 from coterie.llm.lora_targets import expert_weights
 from coterie.llm.quantized_model import stored_bits
+from coterie.llm.rounding_plan import Rounding, rounding_plan
 from coterie.llm.skeleton import empty_model, with_empty_adapter
 from coterie.model_split import ModelSize, PartSize
 from coterie.types import Layout
@@ -38,11 +39,7 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
     width = getattr(base.config.get_text_config(), "hidden_size", width)
     saved, packed = SavedValues(width), stored_bits(source, base)
     sizes = tuple(
-        _with_packed(
-            _with_cache(_block_size(block, adapted, config, saved), cache),
-            block.parameters(),
-            packed,
-        )
+        _with_cache(_block_size(block, adapted, config, saved), cache)
         for block, adapted, cache in zip(blocks, blocks_of(model), caches, strict=True)
     )
     if has_eager_attention(base):
@@ -56,9 +53,14 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
         adapter_params=adapter_params - sum(size.adapter_params for size in sizes),
         saved_values=3 * width,
     )
-    ends_size = _with_packed(ends_size, ends, packed)
     dtype = source.config.get("dtype") or source.config.get("torch_dtype")
     bits = 16 if "16" in str(dtype) else 32
+    plans = rounding_plan(base, 8), rounding_plan(base, 4)
+    ends_size = _with_rounded(_with_packed(ends_size, ends, packed), ends, plans, bits)
+    sizes = tuple(
+        _with_rounded(_with_packed(size, own, packed), own, plans, bits)
+        for size, own in zip(sizes, ([*block.parameters()] for block in blocks), strict=True)
+    )
     return ModelSize(sizes, ends_size, width, vocabulary_size, bits, _count(unused))
 
 
@@ -108,6 +110,19 @@ def _with_packed(
     packed = [each for each in parameters if each in bits]
     num_bytes = math.ceil(sum(each.numel() * bits[each] for each in packed) / 8)
     return replace(size, packed_params=_count(packed), packed_bytes=num_bytes)
+
+
+def _with_rounded(
+    size: PartSize,
+    parameters: Collection[Tensor],
+    plans: Iterable[Mapping[Tensor, Rounding]],
+    other_bits: int,
+) -> PartSize:
+    in_8_bits, in_4_bits = (
+        sum(p.numel() * (plan[p].value_bytes if p in plan else other_bits / 8) for p in parameters)
+        for plan in plans
+    )
+    return replace(size, bytes_in_8_bits=int(in_8_bits), bytes_in_4_bits=int(in_4_bits))
 
 
 def _num_active_experts(block: nn.Module, config: Mapping[str, Any]) -> int | None:

@@ -8,15 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.data.pretrained.errors import contradiction
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.llm.description import blocks_of
-from coterie.llm.frozen import freeze
-from coterie.llm.model import (
-    MIN_END_BITS,
-    adapter_weights,
-    initialize_adapter,
-)
+from coterie.llm.model import adapter_weights, initialize_adapter
 from coterie.llm.size import unused_tensors
 from coterie.llm.skeleton import (
     compute_buffers,
@@ -26,7 +20,8 @@ from coterie.llm.skeleton import (
     tensors_of,
     with_empty_adapter,
 )
-from coterie.llm.stored_layout import StoredGroup, check_stored, stored_groups
+from coterie.llm.stored_layout import StoredGroup, check_stored
+from coterie.llm.weight_reader import WeightFormat, needed_groups, read_weights
 from coterie.model_split import Shard
 from coterie.shards.options import ShardOptions
 
@@ -34,10 +29,8 @@ ENDS = Shard(0, 0, has_ends=True)
 
 
 def own_groups(model: Any, shard: Shard, stored_names: Iterable[str]) -> list[StoredGroup]:
-    """Return what a shard reads. Large tensors come first, while there is room to convert them."""
-    own, state = _held_tensors(model, shard), model.state_dict(keep_vars=True)
-    groups = (group for group in stored_groups(model, stored_names) if state[group.target] in own)
-    return sorted(groups, key=lambda group: -state[group.target].numel())
+    """Return what a shard reads, in that order."""
+    return needed_groups(model, _held_tensors(model, shard), stored_names)
 
 
 def load_shard(
@@ -48,7 +41,8 @@ def load_shard(
     base = empty_model(source, torch.float32 if options.trains_all else options.dtype)
     compute_buffers(base, _held_tensors(base, shard) & {*base.buffers()})
     check_stored(base, weights.index, _held_tensors(base, shard))
-    loaded = _read(base, shard, weights, options)
+    held = WeightFormat(None if options.trains_all else options.bits, device, options.uses_integers)
+    loaded = read_weights(base, source, weights, _held_tensors(base, shard), held)
     model = with_empty_adapter(base, options.lora)
     blocks = blocks_of(model)
     if options.lora is not None:
@@ -65,36 +59,6 @@ def load_shard(
     if options.lora is not None:
         initialize_adapter(model, options.seed)
     return model.eval(), blocks
-
-
-def _read(
-    model: Any, shard: Shard, weights: StoredTensors, options: ShardOptions
-) -> dict[Tensor, Tensor]:
-    """Return the values for each of a shard's empty tensors."""
-    state, ends = model.state_dict(keep_vars=True), own_tensors(model, blocks_of(model), ENDS)
-    device = torch.device(options.device)
-    loaded: dict[Tensor, Tensor] = {}
-    sums: dict[Tensor, Tensor] = {}
-    for group in own_groups(model, shard, weights.index):
-        for name, values in group.load(model, weights.read).items():
-            empty = state[name]
-            if empty in ends:
-                row_sums = values.sum(-1)
-                if not sums.setdefault(empty, row_sums).equal(row_sums):
-                    raise contradiction(
-                        model.config.name_or_path,
-                        f"{name} differs from the weights that it is tied to",
-                    )
-            if empty in loaded:
-                continue
-            if not isinstance(empty, nn.Parameter):
-                loaded[empty] = empty.copy_(values).to(device)
-            elif options.trains_all:
-                loaded[empty] = nn.Parameter(values.to(device, empty.dtype), empty.requires_grad)
-            else:
-                bits = max(options.bits, MIN_END_BITS) if empty in ends else options.bits
-                loaded[empty] = freeze(values, bits, empty.dtype, device)
-    return loaded
 
 
 def own_tensors(model: nn.Module, blocks: Sequence[nn.Module], shard: Shard) -> set[Tensor]:

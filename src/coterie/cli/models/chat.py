@@ -13,7 +13,7 @@ import typer
 
 from coterie.cli.models.model_options import Source
 from coterie.cli.models.serve_options import SplitOptions
-from coterie.cli.models.serve_split import open_on_agents
+from coterie.cli.models.serve_split import chat_needs_agents, open_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
@@ -127,7 +127,7 @@ def open_conversation(source: str, options: ChatOptions, runs: Path) -> Iterator
         )
     from coterie.serving.models.conversation import Conversation
 
-    if options.has_agents or options.num_stages != 1:
+    if chat_needs_agents(options, source, runs):
         with open_on_agents(source, options, runs) as model:
             yield Conversation.start(model, options.system)
     else:

@@ -94,6 +94,7 @@ class ModelOptions:
             device=self.device or None,
             use=self.use_keys,
             runs=runs,
+            bits=getattr(self, "bits", None),  # Only the commands that generate have this option.
         )
 
 

@@ -130,7 +130,7 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
         from coterie.cli.models.serve_ray import serve_on_ray
 
         serve_on_ray(session, source)
-    elif needs_agents(options, source):
+    elif len(session.sources) == 1 and needs_agents(options, source):
         serve_on_agents(session, source, invite(session, source, "stages"))
     elif options.num_stages != 1:
         serve_in_stages(session, source)
@@ -257,6 +257,8 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
         if (value := getattr(options, name)) != "":
             yield f"--{name.replace('_', '-')}={value}"
     yield from (f"--use={each}" for each in options.use or ())
+    if options.bits:
+        yield f"--bits={options.bits}"
     yield f"--runs={runs}"
 
 

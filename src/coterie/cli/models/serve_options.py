@@ -59,7 +59,8 @@ class SplitOptions(ModelOptions):
         int | None,
         typer.Option(
             metavar="32|16|8|4",
-            help="The precision in which agents store the weights of a language model.",
+            help="Store each weight of a language model in this many bits. 8 and 4 save memory and "
+            "time, but change the model's outputs.",
         ),
     ] = None
 
@@ -76,7 +77,7 @@ class SplitOptions(ModelOptions):
     @property
     def has_agents(self) -> bool:
         """Whether an option is set that only the agents of a language model support."""
-        return (self.agents, self.memory_bytes, self.bits) != (None, None, None)
+        return (self.agents, self.memory_bytes) != (None, None)
 
     @property
     def memory_bytes(self) -> int | None:
@@ -216,7 +217,7 @@ class ServeOptions(SplitOptions):
     def check(self) -> None:
         """Raise JobError for options that cannot be combined."""
         super().check()
-        if (self.has_agents or self.num_stages != 1) and self.engine == "ray":
+        if (self.has_agents or self.bits or self.num_stages != 1) and self.engine == "ray":
             raise JobError(unsupported("serve-ray/split"))
         if (self.invite or self.listen) and self.engine == "ray":
             raise JobError(unsupported("serve-ray/joining"))
@@ -264,7 +265,7 @@ class ServeOptions(SplitOptions):
         for source in sources:
             warn_if_newer_run(source, runs)
         found = find_sources(sources, runs)
-        return open_adapters(found, self.step, self.device or None, self.use_keys)
+        return open_adapters(found, self.step, self.device or None, self.use_keys, self.bits)
 
 
 @dataclass(frozen=True)

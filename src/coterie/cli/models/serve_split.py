@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from coterie.cli.models.model_options import warn_if_newer_run
 from coterie.cli.models.serve_options import OWN_AGENTS, ServeOptions, ServeSession, SplitOptions
 from coterie.errors import JobError
-from coterie.machine.memory_limit import agent_memory_bytes
+from coterie.machine.memory_limit import agent_memory_bytes, share_bytes
+from coterie.machine.resources import memory_available_bytes
 
 if TYPE_CHECKING:
     from coterie.serving.loading.source import Source
@@ -29,15 +30,40 @@ def needs_agents(options: ServeOptions, source: Source) -> bool:
 
     if options.has_agents:
         return True
+    if options.bits:  # Replicas on other machines would load the model in its own precision.
+        is_alone = options.num_stages == 1 and not options.listen
+        return not (is_alone and _fits_here(source, options.bits, options.device, options.replicas))
     could_be_causal = source.is_huggingface or isinstance(source.spec, LanguageModelSpec)
     if not could_be_causal or options.model or (options.num_stages == 1 and not options.listen):
         return False
-    from coterie.serving.stages.generation_weights import fits_one_process, is_causal_source
+    from coterie.serving.loading.pretrained import is_causal_source
+    from coterie.serving.stages.generation_weights import fits_one_process
 
     if not is_causal_source(source):
         return False
     memory_bytes = agent_memory_bytes(None, options.replicas)
     return options.num_stages != 1 or not fits_one_process(source, memory_bytes)
+
+
+def chat_needs_agents(options: SplitOptions, name: str, runs: Path) -> bool:
+    """Check whether the options ask for agents, or for bits in which the model does not fit."""
+    from coterie.serving.loading.source import Source
+
+    if options.has_agents or options.num_stages != 1:
+        return True
+    bits = options.bits
+    return bits is not None and not _fits_here(Source.find(name, runs), bits, options.device, 1)
+
+
+def _fits_here(source: Source, bits: int, device: str, num_copies: int) -> bool:
+    from coterie.machine.devices import find_devices
+    from coterie.serving.stages.generation_weights import fits_in_bits
+
+    if is_gpu := (device or find_devices().kind) != "cpu":
+        memory_bytes = agent_memory_bytes(None, num_copies)
+    else:
+        memory_bytes = share_bytes(None, memory_available_bytes(), num_copies)
+    return fits_in_bits(source, bits, memory_bytes, is_gpu)
 
 
 def serve_on_agents(session: ServeSession, source: Source, invitation: Invitation | None) -> None:
@@ -116,8 +142,11 @@ def _pool_settings(options: SplitOptions, source: Source) -> PoolSettings:
 
 
 def _split_settings(options: SplitOptions, source: Source) -> SplitSettings:
+    from coterie.serving.loading.in_bits import bits_warning
+    from coterie.serving.loading.load import say_once
     from coterie.serving.stages.generation_keeper import SplitSettings
 
+    say_once(bits_warning(source, options.bits))
     # An adapter has learned to correct the weights in the precision that it was trained with.
     bits = options.bits or getattr(source.spec, "bits", None)
     return SplitSettings(options.num_stages if options.stages else None, bits)

@@ -2,6 +2,7 @@
 
 models/HASH/     the files of a model, named by the hash of their contents
 weights/HASH/    the tensors of a split model
+rounded/HASH/    the weights of a model in 8 or 4 bits
 tokens/HASH/     tokenized fine-tuning data
 """
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from filelock import BaseFileLock
 
 MODELS, LAYERS = "models", "weights"
-TOKENS = "tokens"
+ROUNDED, TOKENS = "rounded", "tokens"
 NAME_FILE = ".name"
 DISK_REMEDY = (
     "Free some space, for example with `coterie cache clear`, or set HF_ASSETS_CACHE to another "
@@ -101,7 +102,7 @@ class CachedModel:
 def cached_models() -> list[CachedModel]:
     """List the cache, the most recently used model first."""
     folders: dict[str, list[Path]] = {}
-    for kind in (MODELS, LAYERS, TOKENS):
+    for kind in (MODELS, LAYERS, ROUNDED, TOKENS):
         for folder in filter(Path.is_dir, (cache_folder() / kind).glob("*")):
             file = folder / NAME_FILE
             name = file.read_text(encoding="utf-8", errors="replace") if file.exists() else ""

@@ -27,8 +27,10 @@ Work = Training | Generation
 VALUE_BYTES = 4  # Stages on a CPU compute in float32.
 PROCESS_BYTES = 450_000_000  # after importing torch and transformers
 RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
+KERNEL_BYTES = 40_000_000  # for the library that multiplies by integers
 LOSS_TOKENS = 64  # whose logits exist at once
 PACKED_INPUTS = 512  # The CPU kernel for generation in 16 bits pads rows to a multiple of this.
+INTEGER_BYTES = {8: 1.0625, 4: 0.625}  # for a weight in a block of the usual size
 NUM_EXCHANGED_VECTORS = 2  # that an agent with peers keeps on its GPU
 
 
@@ -43,9 +45,33 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
         cached = (block.cached_values(work.context_tokens) for block in shards.size.blocks)
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
         values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
+        if is_rounded(work):
+            return _rounded_stage_bytes(shards, mode.bits, values_SS)
         held_SS += 0.0 if mode.gpu_bits else _padding_bytes(shards, mode.bits)
     running_SS = held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
     return np.asarray(np.maximum(running_SS, _loading_bytes(shards, mode.bits)))
+
+
+def is_rounded(work: Work) -> bool:
+    """Return whether the weights are rounded to integers, which kernels multiply directly."""
+    return isinstance(work, Generation) and work.uses_integers and work.bits in INTEGER_BYTES
+
+
+def integer_bytes(shards: Shards, bits: int) -> Matrix:
+    """Return the size of weights that are rounded to integers. The ends always get 8 bits."""
+    size, field = shards.size, f"bytes_in_{bits}_bits"
+    blocks = [getattr(each, field) or each.params * INTEGER_BYTES[bits] for each in size.blocks]
+    ends_bytes: float = getattr(size.ends, field) or size.ends.params * INTEGER_BYTES[8]
+    return shards.summed(blocks) + shards.has_ends * ends_bytes
+
+
+def _rounded_stage_bytes(shards: Shards, bits: int, values_SS: Matrix) -> Matrix:
+    """The largest matrix exists twice while it is rounded or packed, before any cache does."""
+    copy_SS = shards.largest_tensor * INTEGER_BYTES[8 if shards.has_ends else bits]
+    held_SS = integer_bytes(shards, bits) + VALUE_BYTES * shards.total("adapter_params")
+    running_SS = held_SS + np.maximum(VALUE_BYTES * values_SS, copy_SS)
+    rounding_SS = copy_SS + shards.largest_tensor * shards.size.stored_bits / 8
+    return np.asarray(RUNTIME_BYTES + KERNEL_BYTES + np.maximum(running_SS, rounding_SS))
 
 
 def _loading_bytes(shards: Shards, bits: int) -> Matrix | float:
@@ -94,7 +120,7 @@ def computed_bits(work: Work, gpu_bits: int) -> int:
 def fits_whole(
     size: ModelSize, work: Work, memory_bytes: int, gpu_bits: int = 0, has_peers: bool = False
 ) -> bool:
-    """Return whether an agent can load the whole model with `from_pretrained` and use it."""
+    """Return whether an agent can load the whole model and use it."""
     if gpu_bits := computed_bits(work, gpu_bits):
         needed_bytes = _whole_gpu_bytes(size, work, gpu_bits, has_peers)
     else:
@@ -103,8 +129,10 @@ def fits_whole(
 
 
 def _whole_cpu_bytes(size: ModelSize, work: Work) -> float:
-    """Loading maps the model's files beside its float32 weights."""
+    """Loading maps the model's files beside its float32 weights, unless a server has `bits`."""
     mode, extra_bytes = StageMode(32), size.file_bytes
+    if isinstance(work, Generation) and work.bits:
+        mode, extra_bytes = StageMode(work.bits), 0.0
     if isinstance(work, Training):
         mode = StageMode(32, True, work.longest_tokens)
         if work.trains_all:

@@ -8,15 +8,25 @@ from itertools import pairwise
 
 import numpy as np
 
-from coterie.model_split import Generation, ModelSize, PlannedStage, Shard, StageMachine
+from coterie.model_split import (
+    Generation,
+    ModelSize,
+    PlannedStage,
+    Shard,
+    StageMachine,
+    max_in_flight,
+)
 from coterie.planner.split.memory import (
     SAFETY_FACTOR,
+    VALUE_BYTES,
     WEIGHT_BYTES,
     Matrix,
     Shards,
     StageMode,
     Work,
     computed_bits,
+    integer_bytes,
+    is_rounded,
     stage_bytes,
 )
 
@@ -32,32 +42,56 @@ class StageCosts:
     modes: Sequence[StageMode]
     seconds_MSS: Matrix  # infinite where the shard does not fit
     peak_bytes_MSS: Matrix
+    copy_bytes_SS: Matrix  # for a snapshot, or 0 if no copy may be made
 
     @classmethod
     def of(
-        cls, machine: StageMachine, shards: Shards, work: Work, num_tokens: int, num_in_flight: int
+        cls, machine: StageMachine, shards: Shards, work: Work, num_tokens: int, num_later: int
     ) -> StageCosts:
         """Compute the costs of a micro-batch with `num_tokens`, or of one generated token."""
-        modes = _modes(shards.size, work, num_tokens, num_in_flight, machine.gpu_bits)
+        modes = _modes(shards.size, work, num_tokens, num_later, machine.gpu_bits)
         peaks = machine.base_bytes + np.stack([stage_bytes(shards, work, mode) for mode in modes])
         seconds = np.stack([_seconds(machine, shards, work, mode, num_tokens) for mode in modes])
         fits = shards.is_valid & (SAFETY_FACTOR * peaks <= machine.memory_bytes)
-        return cls(machine, modes, np.where(fits, seconds, np.inf), peaks)
+        return cls(
+            machine, modes, np.where(fits, seconds, np.inf), peaks, _copy_bytes(shards, work)
+        )
 
     @property
     def seconds_SS(self) -> Matrix:
         """The time of each shard in the fastest mode that fits."""
         return np.asarray(self.seconds_MSS.min(axis=0))
 
+    def seconds(self, shard: Shard) -> float:
+        """Return the time of one shard, which is infinite if it does not fit."""
+        return float(self.seconds_MSS[:, shard.start, shard.stop].min())
+
     def stage(self, shard: Shard) -> PlannedStage:
         """Place a shard on this machine, in the fastest mode that fits."""
         best = int(self.seconds_MSS[:, shard.start, shard.stop].argmin())
         mode, peak_bytes = self.modes[best], self.peak_bytes_MSS[best, shard.start, shard.stop]
-        return PlannedStage(self.machine.name, shard, mode.bits, mode.recomputes, int(peak_bytes))
+        copy_bytes = self.copy_bytes_SS[shard.start, shard.stop]
+        has_room = SAFETY_FACTOR * (peak_bytes + copy_bytes) <= self.machine.memory_bytes
+        return PlannedStage(
+            self.machine.name,
+            shard,
+            mode.bits,
+            mode.recomputes,
+            int(peak_bytes + has_room * copy_bytes),
+            num_in_flight=mode.num_in_flight,
+            copies_state=bool(has_room and copy_bytes),
+        )
+
+
+def _copy_bytes(shards: Shards, work: Work) -> Matrix:
+    if isinstance(work, Generation) or work.always_recomputes:
+        return np.zeros_like(shards.num_blocks)
+    trained_SS = shards.total("params" if work.trains_all else "adapter_params")
+    return VALUE_BYTES * (1 + work.optimizer_values) * trained_SS
 
 
 def _modes(
-    size: ModelSize, work: Work, num_tokens: int, num_in_flight: int, gpu_bits: int
+    size: ModelSize, work: Work, num_tokens: int, num_later: int, gpu_bits: int
 ) -> list[StageMode]:
     exact_bits, gpu_bits = 16 if size.stored_bits <= 16 else 32, computed_bits(work, gpu_bits)
     if isinstance(work, Generation):
@@ -65,10 +99,15 @@ def _modes(
     usual = [16] if gpu_bits == 16 else sorted({exact_bits, 32})
     choices = [32] if work.trains_all else [work.bits] if work.bits else usual
     most_tokens = max(num_tokens, work.longest_tokens)
+    # With a spare micro-batch for each later stage, a stage never waits for a gradient. Among
+    # equally fast modes, the first one that fits is chosen.
+    spares = [1] if work.always_recomputes else [num_later, 1]
+    depths = dict.fromkeys(min(max_in_flight(num_later, n), work.num_examples) for n in spares)
     return [
         StageMode(bits, recomputes, most_tokens, num_in_flight, gpu_bits)
         for bits in choices
         for recomputes in ([True] if work.always_recomputes else [False, True])
+        for num_in_flight in depths
     ]
 
 
@@ -79,6 +118,8 @@ def _seconds(
     if isinstance(work, Generation):
         traffic_bytes = WEIGHT_BYTES[mode.bits] + (mode.bits < 16) * CONVERSION_BYTES
         each_SS = (1 - packed_SS) * traffic_bytes + packed_SS * (WEIGHT_BYTES[8] + CONVERSION_BYTES)
+        if is_rounded(work) and not mode.gpu_bits:  # Not every GPU has a kernel for integers.
+            each_SS = integer_bytes(shards, mode.bits) / np.maximum(1.0, shards.total("params"))
         each_s = np.maximum(each_SS / machine.read_bytes_per_s, 2 / machine.flops_per_s)
         return np.asarray(shards.total("active_params") * each_s / EFFICIENCY)
     num_passes = 2 + work.trains_all + mode.recomputes

@@ -30,14 +30,17 @@ from coterie.config.task_specs import (
 )
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
+from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.errors import CheckpointError, JobError, quoted
 from coterie.machine.torch_device import best_device, device_for, fork_random_state
 from coterie.machine.torch_internals import COMPILED_PREFIX
+from coterie.runs.checkpoints.safetensors_header import Header
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
-from coterie.serving.loading.language_run import build_language_model
+from coterie.serving.loading.in_bits import bits_warning, load_in_bits
+from coterie.serving.loading.language_run import build_language_model, with_trained
 from coterie.serving.loading.pretrained import load_pretrained, open_adapter
 from coterie.serving.loading.source import Source
 from coterie.serving.models.policy import add_actions, remove_actions, serve_actions
@@ -231,8 +234,13 @@ def load_trained(
     *,
     device: str | None = None,
     model: ModelSource | None = None,
+    bits: int | None = None,
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
+    if bits is not None:
+        if model is not None:
+            raise JobError("A language model is built from its configuration. Remove --model.")
+        return _load_in_bits(source, step, bits, usable_device(device))
     if source.is_huggingface and model is None:
         module = move_to_device(_load_pretrained(source, usable_device(device)), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
@@ -256,6 +264,22 @@ def load_trained(
         module = build_from_job(source.spec, source.root, weights, signature)
     module = move_to_device(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _load_in_bits(source: Source, step: str | int, bits: int, device: str) -> TrainedModel:
+    say_once(bits_warning(source, bits))
+    if not isinstance(source.spec, LanguageModelSpec):
+        version, module = source.newest_version(), load_in_bits(source, bits, device)
+        module = apply_adapter(module, source.path) if source.is_adapter else module
+        return TrainedModel(move_to_device(module, device), version, source, Signature())
+    if source.spec.lora is None:
+        stored, _ = read_stored(source, step, lambda path: Header.open([path]).tensors)
+        module = load_in_bits(source, bits, device, stored.paths)
+    else:
+        stored, weights = read_stored(source, step, read_weights)
+        module = with_trained(source, load_in_bits(source, bits, device), weights)
+    module, signature = move_to_device(module, device), source.signature() or Signature()
+    return TrainedModel(module, stored.version, source, signature, stored.metrics)
 
 
 def _load_pretrained(source: Source, device: str) -> Any:

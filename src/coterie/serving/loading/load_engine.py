@@ -33,9 +33,10 @@ def load_engine(
     device: str | None = None,
     runs: str | Path = DEFAULT_RUNS_FOLDER,
     options: EngineOptions | None = None,
+    bits: int | None = None,
 ) -> Engine:
     """Load a language model with its tokenizer, or raise `JobError` if the source has none."""
-    trained = load_trained(Source.find(source, runs), step, device=device)
+    trained = load_trained(Source.find(source, runs), step, device=device, bits=bits)
     if not is_language_model(trained.module):
         raise JobError(
             f"{source} holds a {type(base_model(trained.module)).__name__}, which is not a causal "

@@ -55,6 +55,7 @@ def open_model(
     device: str | None = None,
     use: Mapping[str, Any] | None = None,
     runs: str | Path = DEFAULT_RUNS_FOLDER,
+    bits: int | None = None,
 ) -> OpenedModel:
     """Open a trained model so that it predicts from raw inputs.
 
@@ -66,8 +67,9 @@ def open_model(
         device: The device to run on. The default is a GPU if there is one.
         use: Settings that override the `use` section of the job file.
         runs: The folder in which runs are looked up by name.
+        bits: The precision of a language model's weights, which is 32, 16, 8 or 4.
     """
-    trained = load_trained(Source.find(source, runs), step, device=device, model=model)
+    trained = load_trained(Source.find(source, runs), step, device=device, model=model, bits=bits)
     return describe_language_model(trained, use or {}) or describe_model(trained, use)
 
 

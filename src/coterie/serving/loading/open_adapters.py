@@ -11,6 +11,7 @@ from coterie.data.pretrained.adapter_folder import apply_adapter
 from coterie.llm.generation.adapters import Update, attach, lora_update, selecting
 from coterie.runs.signature import Signature
 from coterie.serving.loading.common_base import common_base, not_plain
+from coterie.serving.loading.in_bits import bits_warning, load_in_bits
 from coterie.serving.loading.language_run import load_run_base, with_trained
 from coterie.serving.loading.load import (
     TrainedModel,
@@ -19,6 +20,7 @@ from coterie.serving.loading.load import (
     read_stored,
     read_weights,
     reporting_full_device,
+    say_once,
     usable_device,
 )
 from coterie.serving.loading.open import describe_language_model
@@ -29,14 +31,18 @@ from coterie.serving.models.language_model import LanguageModel
 
 @reporting_full_device()
 def open_adapters(
-    sources: Sequence[Source], step: str, device: str | None, use: Mapping[str, Any]
+    sources: Sequence[Source],
+    step: str,
+    device: str | None,
+    use: Mapping[str, Any],
+    bits: int | None = None,
 ) -> LanguageModel:
     """Return the model of the first source, whose `others` are those of the remaining sources.
 
     The sources must have different names. One of them may be the base model itself.
     """
     folder = common_base(sources).folder
-    base = _load_base(sources, folder, usable_device(device))
+    base = _load_base(sources, folder, usable_device(device), bits)
     base.config.name_or_path = str(folder)  # Unlike a Hub ID, it gives the revision's tokenizer.
     adapters = [_read_adapter(source, step, base) for source in sources]
     base = move_to_device(base, device)
@@ -53,9 +59,12 @@ def open_adapters(
     return models[0].with_others(models[1:])
 
 
-def _load_base(sources: Sequence[Source], folder: Path, device: str) -> Any:
+def _load_base(sources: Sequence[Source], folder: Path, device: str, bits: int | None) -> Any:
     """Load the base model as a run does if there is one, since its job sets the precision."""
     source = min(sources, key=lambda each: (not each.is_run, not each.is_adapter))
+    if bits is not None:
+        say_once(bits_warning(source, bits))
+        return load_in_bits(source, bits, device)
     if source.is_run:
         return load_run_base(source, device)
     if source.is_adapter:

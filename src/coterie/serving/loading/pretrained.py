@@ -9,18 +9,20 @@ from typing import Any
 
 import torch
 
+from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.adapter_folder import adapted_layers, load_adapter_folder
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
-from coterie.llm.description import TEXT_CLASS, model_class
+from coterie.llm.description import AUTO_CLASSES, TEXT_CLASS, model_class
 from coterie.llm.quantized import quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.skeleton import empty_model
 from coterie.machine.precision import dtype_name, pretrained_dtype
-from coterie.serving.models.sentence_embeddings import has_pooling
+from coterie.serving.loading.source import Source
+from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
 
 
 def load_pretrained(folder: Path, device: str) -> Any:
@@ -72,6 +74,26 @@ def adapter_version(folder: Path, base: Path) -> int | None:
     is_wrapper = model_class(load_config(base)) != TEXT_CLASS
     named = language_source(base) if is_wrapper else None
     return fitting_version(folder, named) if named else None
+
+
+def is_causal_source(source: Source) -> bool:
+    """Check whether a source is a run of `coterie finetune` or a whole causal language model."""
+    if isinstance(source.spec, LanguageModelSpec):
+        return True
+    if not source.is_huggingface or source.is_adapter or (source.path / MODULES_FILE).is_file():
+        return False
+    config = load_config(str(source.path), None, False)
+    names = [] if config.is_encoder_decoder else config.architectures or []
+    is_named = any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in names)
+    return is_named or (bool(names) and _names_its_class(config))
+
+
+def _names_its_class(config: Any) -> bool:
+    """Check whether a checkpoint names a class that continues a text, such as a wrapper."""
+    import transformers
+
+    known = getattr(transformers, AUTO_CLASSES[model_class(config)]).get(type(config), None)
+    return getattr(known, "__name__", None) in config.architectures
 
 
 def language_source(folder: Path) -> ModelSource | None:

@@ -107,7 +107,8 @@ class GenerationKeeper(Keeper):
             )
 
         def plan_for(context_tokens: int) -> SplitPlan:
-            work = Generation(context_tokens, BATCH_TOKENS, self._settings.bits)
+            bits, uses_integers = self._settings.bits, self._served.uses_integers
+            work = Generation(context_tokens, BATCH_TOKENS, bits, uses_integers)
             previous = self.plan
             if previous and previous.cache_tokens < context_tokens:
                 previous = replace(previous, tokens_per_s=0.0)  # Only its order is worth keeping.

@@ -6,17 +6,14 @@ import math
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.config.support import unsupported
-from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
-from coterie.llm.description import AUTO_CLASSES, model_class
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.size import model_size
 from coterie.llm.skeleton import empty_model
@@ -25,8 +22,8 @@ from coterie.machine.devices import visible_gpus
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole
 from coterie.runs.checkpoints.safetensors_header import Header
+from coterie.serving.loading.in_bits import pretrained_source, trained_bits
 from coterie.serving.loading.source import Source
-from coterie.serving.models.sentence_embeddings import MODULES_FILE
 from coterie.shards.causal_lm import stored_names
 from coterie.shards.split_size import split_size
 from coterie.stages.pool import RemoteAgent
@@ -35,26 +32,6 @@ from coterie.stages.weights import provide_weights
 from coterie.stages.wire import Message
 
 FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # not quantized
-
-
-def is_causal_source(source: Source) -> bool:
-    """Check whether a source is a run of `coterie finetune` or a whole causal language model."""
-    if isinstance(source.spec, LanguageModelSpec):
-        return True
-    if not source.is_huggingface or source.is_adapter or (source.path / MODULES_FILE).is_file():
-        return False
-    config = load_config(str(source.path), None, False)
-    names = [] if config.is_encoder_decoder else config.architectures or []
-    is_named = any(name.endswith(("ForCausalLM", "LMHeadModel")) for name in names)
-    return is_named or (bool(names) and _names_its_class(config))
-
-
-def _names_its_class(config: Any) -> bool:
-    """Check whether a checkpoint names a class that continues a text, such as a wrapper."""
-    import transformers
-
-    known = getattr(transformers, AUTO_CLASSES[model_class(config)]).get(type(config), None)
-    return getattr(known, "__name__", None) in config.architectures
 
 
 def fits_one_process(source: Source, memory_bytes: int) -> bool:
@@ -69,21 +46,24 @@ def fits_one_process(source: Source, memory_bytes: int) -> bool:
     if isinstance(spec, LanguageModelSpec) and visible_gpus():
         gpu_bits = (spec.compute_bits or 16) if spec.lora else 32
     bits = min(getattr(spec, "bits", None) or gpu_bits, gpu_bits) or None
-    return fits_whole(size, Generation(context_tokens=0, bits=bits), memory_bytes, gpu_bits)
+    work = Generation(context_tokens=0, bits=bits, uses_integers=False)
+    return fits_whole(size, work, memory_bytes, gpu_bits)
+
+
+def fits_in_bits(source: Source, bits: int, memory_bytes: int, is_gpu: bool) -> bool:
+    """Check whether one process can hold a model in `bits`. An adapter's folder cannot be split."""
+    if source.is_adapter:
+        return True
+    work = Generation(context_tokens=0, bits=bits, uses_integers=not trained_bits(source))
+    gpu_bits = is_gpu * max(bits, 16)
+    return fits_whole(model_size(base_source(source), None), work, memory_bytes, gpu_bits)
 
 
 def base_source(source: Source) -> ModelSource:
     """Describe the pretrained model of a source, or raise `JobError` if it cannot be split."""
-    if isinstance(source.spec, LanguageModelSpec):
-        return ModelSource.of(source.spec, source.find_root((), [source.spec.model]))
     if source.is_adapter:
         raise JobError(unsupported("serve-split/adapter", str(source.path)))
-    if not is_causal_source(source):
-        raise JobError(
-            f"--agents, --memory and --bits need a causal language model, which {source.name} is "
-            "not. Use --replicas or --stages instead."
-        )
-    return ModelSource.named(source.path.resolve())
+    return pretrained_source(source)
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,6 +75,7 @@ class GenerationWeights:
     stored: TensorFiles
     lora: LoraSpec | None = None
     adapter: Header | None = None
+    uses_integers: bool = True  # unless the adapter was trained on the formats of bitsandbytes
 
     def __post_init__(self) -> None:
         check_stored(empty_model(self.model), self.stored.index)
@@ -111,7 +92,8 @@ class GenerationWeights:
         if (lora := source.spec.lora) is None:
             model = base.with_weights(trained.paths)
             return cls(trained.version, model, open_weights(model))
-        weights = cls(trained.version, base, open_weights(base), lora, Header.open(trained.paths))
+        adapter, uses_integers = Header.open(trained.paths), not trained_bits(source)
+        weights = cls(trained.version, base, open_weights(base), lora, adapter, uses_integers)
         weights._check_adapter(source.path)
         return weights
 
@@ -142,7 +124,8 @@ class GenerationWeights:
         """Load a provided shard, and return its cache layout and any reason why it is slow."""
         values = {"source": self.model.to_json(), "shard": asdict(stage.shard), "bits": stage.bits}
         lora = self.lora and self.lora.model_dump(mode="json")
-        loaded = await agent.call("generate.load", Message({**values, "lora": lora}))
+        values |= {"lora": lora, "uses_integers": self.uses_integers}
+        loaded = await agent.call("generate.load", Message(values))
         if self.adapter is not None:
             # The agent refuses to start if one of its tensors is missing.
             wanted = set(loaded.values["adapter_names"])

@@ -23,9 +23,10 @@ from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
+from coterie.llm.weight_reader import generation_dtype
 from coterie.machine.host_copies import to_device
+from coterie.machine.mapped_files import release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
-from coterie.machine.precision import pretrained_dtype
 from coterie.machine.torch_device import device_free_bytes, empty_cache, used_bytes
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
@@ -81,7 +82,8 @@ class GenerationStage:
             bits=values["bits"],
             lora=values["lora"] and LoraSpec.model_validate(values["lora"]),
             device=device,
-            dtype=_compute_dtype(source, values["bits"], device),
+            dtype=generation_dtype(source, values["bits"], device),
+            uses_integers=values.get("uses_integers", False),
         )
         self._weights = open_weights(source)
         self.shard = build_shard(source, Shard(**values["shard"]), self._weights, options)
@@ -117,6 +119,7 @@ class GenerationStage:
         choice = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
         self.runner, self._is_packed = choice.runner, choice.path == "packed"
         release_freed_memory()
+        release_mapped_pages()
         return Message({"layout": self.runner.layout.to_json(), "slow_path": choice.slow_path})
 
     @command
@@ -194,7 +197,3 @@ class GenerationStage:
         device, limit_bytes = self._context.device, self._context.memory_bytes
         free_bytes = device_free_bytes(device)
         return min(free_bytes, limit_bytes - used_bytes(device)) if limit_bytes else free_bytes
-
-
-def _compute_dtype(source: ModelSource, bits: int, device: str) -> torch.dtype:
-    return pretrained_dtype(source.config.get("dtype"), device) if bits <= 16 else torch.float32

@@ -1,0 +1,69 @@
+"""Loads a whole language model with its weights in the precision that `--bits` asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.adapter_folder import base_folder, changes_base_weights
+from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.errors import JobError
+from coterie.llm.skeleton import empty_model
+from coterie.llm.weight_reader import WeightFormat, load_frozen
+from coterie.serving.loading.language_run import check_trained, spec_and_root
+from coterie.serving.loading.pretrained import adapter_version, is_causal_source
+from coterie.serving.loading.source import Source
+
+
+def trained_bits(source: Source) -> int | None:
+    """Return 8 or 4 for a run whose adapter was trained on weights in a format of bitsandbytes."""
+    spec = source.spec
+    return spec.bits if isinstance(spec, LanguageModelSpec) and spec.bits in (4, 8) else None
+
+
+def bits_warning(source: Source, bits: int | None) -> str:
+    """Return a warning if `bits` gives an adapter other weights than it has learned to correct."""
+    if bits is None or (trained := trained_bits(source)) in (None, bits):
+        return ""
+    return (
+        f"{source.name} was trained in {trained} bits, so --bits {bits} changes its responses. Use "
+        f"--bits {trained} for the weights that it was trained with."
+    )
+
+
+def pretrained_source(source: Source) -> ModelSource:
+    """Describe a folder's causal language model, or the base model of a run or an adapter."""
+    if isinstance(source.spec, LanguageModelSpec):
+        return ModelSource.of(*spec_and_root(source))
+    folder = base_folder(source.path) if source.is_adapter else source.path
+    if not is_causal_source(replace(source, path=folder)):
+        raise JobError(
+            f"--agents, --memory and --bits need a causal language model, which {source.name} is "
+            "not. Use --replicas or --stages instead."
+        )
+    version = adapter_version(source.path, folder) if source.is_adapter else None
+    return replace(ModelSource.named(folder.resolve()), model_version=version)
+
+
+def load_in_bits(source: Source, bits: int, device: str, trained_paths: Sequence[Path] = ()) -> Any:
+    """Load a source without its adapter. `trained_paths` are the files of a run of all weights."""
+    if bits not in (32, 16, 8, 4):
+        raise JobError(f"`bits` must be 32, 16, 8 or 4, but it is {bits!r}.")
+    if source.is_adapter and changes_base_weights(source.path):
+        raise JobError(
+            f"--bits freezes the base model, but the adapter {source.name} changes its weights. "
+            f"Merge them first with: coterie export {source.path} --to huggingface --merge"
+        )
+    base, trained = pretrained_source(source), None
+    if trained_paths:
+        trained = base.with_weights(trained_paths)
+        index = open_weights(trained).index
+        shapes = {n: torch.empty(e.shape, dtype=e.dtype, device="meta") for n, e in index.items()}
+        check_trained(source, empty_model(base), shapes)
+    held = WeightFormat(bits, torch.device(device), uses_integers=not trained_bits(source))
+    return load_frozen(base, held, trained)

@@ -1,0 +1,267 @@
+"""`--bits` gives whole models and shards the same weights, and converts them only once."""
+
+import gc
+import shutil
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import psutil
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import coterie
+from coterie.cli.models import serve, serve_split
+from coterie.cli.models.serve_options import ServeOptions
+from coterie.data.pretrained.model_cache import cached_models
+from coterie.data.pretrained.weights import ModelSource
+from coterie.errors import JobError
+from coterie.llm import rounded_cache, weight_reader
+from coterie.llm.frozen import FrozenWeight, Transposed
+from coterie.llm.integer_matrix import IntegerMatrix
+from coterie.llm.integer_rounding import round_matrix
+from coterie.llm.size import model_size
+from coterie.machine.mapped_files import release_mapped_pages
+from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.source import Source
+from coterie.serving.models.model import served_models
+from coterie.serving.stages.generation_weights import GenerationWeights, base_source
+from tests.libraries.test_several_adapters import (
+    TEMPLATE,
+    TEXT,
+    save_adapter,
+    save_run,
+    save_tokenizer,
+)
+from tests.libraries.test_shards import TOKENS, built, saved
+
+WIDE = {"hidden_size": 64, "intermediate_size": 96, "vocab_size": 96, "head_dim": 32}
+EXPERTS = {"num_local_experts": 32, "num_experts_per_tok": 2, "num_key_value_heads": 1}
+FAMILIES = {
+    "llama": WIDE | {"intermediate_size": 40},  # No block size divides 40.
+    "gpt2": WIDE,
+    "qwen3_moe": WIDE | {"num_experts": 3, "moe_intermediate_size": 32},
+    "gpt_oss": WIDE | EXPERTS | {"num_local_experts": 3},
+    "phimoe": WIDE | EXPERTS,  # Its router is a linear layer.
+}
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "cache"))
+    return tmp_path / "cache"
+
+
+@pytest.fixture
+def roundings(monkeypatch):
+    calls = []
+    monkeypatch.setattr(
+        weight_reader, "round_matrix", lambda *args: calls.append(1) or round_matrix(*args)
+    )
+    return calls
+
+
+@pytest.fixture
+def base(tmp_path):
+    saved("llama", tmp_path / "base", **WIDE, num_hidden_layers=1)
+    save_tokenizer(tmp_path / "base", TEMPLATE, "<end>")
+    return tmp_path / "base"
+
+
+def load(folder, bits=4):
+    return load_trained(Source.find(folder), device="cpu", bits=bits).module
+
+
+@torch.no_grad()
+def logits(model):
+    return model(TOKENS[None]).logits
+
+
+def integers(weight):
+    stored = (getattr(each, "original", each) for each in getattr(weight, "matrices", ()))
+    return [each for each in stored if isinstance(each, IntegerMatrix)]
+
+
+def give_rounded_values(plain, model):
+    """Round the weights of `plain` that `model` has rounded, without the loader or its cache."""
+    for name, weight in model.named_parameters():
+        for index, matrix in enumerate(integers(weight)):
+            values = plain.get_parameter(name).detach().view(-1, *weight.shape[-2:])[index]
+            values = values.T if isinstance(weight.matrices[0], Transposed) else values
+            values.copy_(round_matrix(values.contiguous(), matrix.bits).dense())
+    return plain
+
+
+@pytest.mark.parametrize(
+    ("family", "bits", "expected"),
+    [
+        ("llama", 4, {"q_proj": 4, "down_proj": None, "embed_tokens": 8, "norm": None}),
+        ("gpt2", 8, {"c_fc.weight": -8, "wte": 8}),
+        ("qwen3_moe", 4, {"experts": 4, "gate.": None, "lm_head": 8}),
+        ("gpt_oss", 4, {"experts.down_proj ": -4, "bias": None, "router": None}),
+        pytest.param("phimoe", 4, {"experts": 4, "router": None}, marks=pytest.mark.long),
+    ],
+)
+def test_whole_models_and_shards_hold_the_same_integers(
+    family, bits, expected, tmp_path, cache, monkeypatch
+):
+    """Negative bits stand for a transposed matrix."""
+    source, plain = saved(family, tmp_path / "model", **FAMILIES[family])
+    monkeypatch.setattr("coterie.llm.frozen._QuantizedMatrix", None)
+    model = load(tmp_path / "model", bits)
+    for part, wanted in expected.items():
+        weight = next(each for name, each in model.named_parameters() if part in f"{name} ")
+        assert {each.bits for each in integers(weight)} == ({abs(wanted)} if wanted else set())
+        assert not wanted or isinstance(weight.matrices[0], Transposed) == (wanted < 0)
+    reference = logits(give_rounded_values(plain, model))
+    torch.testing.assert_close(logits(model), reference, atol=1e-4, rtol=0)
+    shutil.rmtree(cache)
+    shards, positions = built(source, bits=bits, uses_integers=True), torch.arange(len(TOKENS))
+    hidden = shards[-1].embed(TOKENS, positions)
+    for shard in shards:
+        hidden = shard.run_blocks(hidden, positions)
+    torch.testing.assert_close(shards[-1].logits(hidden), reference, atol=1e-4, rtol=0)
+    size = model_size(source, None)
+    assert sum(getattr(each, f"bytes_in_{bits}_bits") for each in size.parts(size.whole)) == sum(
+        sum(m.codes.nbytes + 8 * m.scales.numel() for m in integers(each)) or 2 * each.numel()
+        for each in model.parameters()
+    )
+
+
+@pytest.mark.parametrize(
+    ("kind", "bits"), [("lora", 4), ("full", 8), ("adapter", 4), ("lora", 16), ("full", 32)]
+)
+def test_runs_and_adapters_keep_what_they_have_learned(base, kind, bits):
+    folder = base.parent / kind
+    if kind == "adapter":
+        save_adapter(folder, target_modules=["q_proj", "up_proj"])
+    else:
+        save_run(folder, {"rank": 2} if kind == "lora" else None)
+    model = load(folder, bits)
+    assert any(map(integers, model.parameters())) == (bits < 16)
+    plain = give_rounded_values(load(folder, None).float(), model)
+    torch.testing.assert_close(logits(model), logits(plain), atol=1e-4, rtol=0)
+
+
+def test_a_run_that_was_trained_in_4_bits_keeps_its_values(base, roundings, capsys):
+    save_run(run := base.parent / "trained-in-4", {"rank": 2}, bits=4)
+    torch.testing.assert_close(logits(load(run)), logits(load(run, None)), atol=1e-4, rtol=0)
+    source = Source.find(run)
+    assert not GenerationWeights.open(source, base_source(source), "best").uses_integers
+    assert not roundings
+    load(run, 16)
+    assert "was trained in 4 bits" in capsys.readouterr().err
+
+
+def test_several_adapters_share_a_rounded_base(base):
+    save_run(run := base.parent / "run", {"rank": 2})
+    options, names = ServeOptions(bits=4, use=["max_tokens=4"]), [str(base), str(run)]
+    options.check_several()
+    _, tuned = served_models(options.open_models(names, base.parent))
+    assert isinstance(tuned.module.get_input_embeddings().weight, FrozenWeight)
+    assert tuned.predict(TEXT) == options.open_model(str(run), base.parent).predict(TEXT)
+
+
+@pytest.mark.filterwarnings("ignore:.*were cut off")
+def test_only_a_model_that_does_not_fit_needs_agents(base, monkeypatch):
+    source, options = Source.find(base), ServeOptions(bits=4, replicas=2, device="cpu")
+    assert not serve_split.needs_agents(options, source)
+    assert "--bits=4" in serve._arguments(options, base)
+    assert serve_split.needs_agents(ServeOptions(bits=4, listen="127.0.0.1:0"), source)
+    monkeypatch.setattr("coterie.cli.models.chat.open_on_agents", None)
+    coterie.generate(base, "w3", bits=8, max_tokens=1)
+    assert [each.name for each in cached_models()] == ["8-bit/base"]
+    monkeypatch.setattr(serve_split, "memory_available_bytes", lambda: 10**8)
+    assert serve_split.needs_agents(options, source)
+    assert serve_split.chat_needs_agents(options, str(base), base)
+
+
+def test_what_cannot_be_rounded_is_refused(base):
+    save_adapter(base.parent / "norm", target_modules=["q_proj"], modules_to_save=["norm"])
+    with pytest.raises(JobError, match="changes its weights"):
+        load(base.parent / "norm")
+    with pytest.raises(JobError, match="causal language model"):
+        load(base / "model.safetensors")
+    with pytest.raises(JobError, match="32, 16, 8 or 4"):
+        load(base, 5)
+
+
+def test_concurrent_and_later_starts_convert_each_weight_once(base, cache, roundings, capsys):
+    source, rounding = ModelSource.named(base), weight_reader.Rounding(8, 64, False)
+
+    def start(_):
+        compute = lambda: [weight_reader.round_matrix(torch.eye(64), 8)]  # noqa: E731
+        return rounded_cache.RoundedCache(source, 4).matrices("other", rounding, compute)
+
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(start, range(3)))
+    first = logits(load(base))
+    assert "Converting base to 4 bits" in capsys.readouterr().err
+    assert logits(load(base)).equal(first)
+    built(source, [model_size(source, None).whole], bits=4, uses_integers=True)
+    assert "Converting" not in capsys.readouterr().err
+    assert len(roundings) == len([load_file(each) for each in cache.rglob("*.safetensors")])
+    model, (entry,) = load(base), cached_models()
+    assert entry.name == "4-bit/base"
+    entry.remove()
+    release_mapped_pages()
+    assert logits(model).equal(first)
+
+
+def test_damaged_files_are_converted_again(base, cache, roundings):
+    first, files = logits(load(base)), sorted(cache.rglob("*.safetensors"))
+    damages = [
+        lambda data: b"",
+        lambda data: data[:-1],
+        lambda data: data[:-1] + bytes([data[-1] ^ 1]),
+        lambda data: data.replace(b'"U8"', b'"I8"'),
+        lambda data: files[-1].read_bytes(),
+    ]
+    for file, damage in zip(files, damages, strict=False):
+        file.write_bytes(damage(file.read_bytes()))
+    roundings.clear()
+    assert logits(load(base)).equal(first)
+    assert len(roundings) == len(damages)
+
+
+def test_other_weights_or_another_rounding_replace_the_entry(base, roundings, monkeypatch):
+    first, num_matrices = logits(load(base)), len(roundings)
+    changed = load(base, None)
+    changed.lm_head.weight.data = -changed.lm_head.weight.data
+    changed.save_pretrained(base)
+    assert not logits(load(base)).equal(first)
+    monkeypatch.setattr(rounded_cache, "ROUNDING_VERSION", -1)
+    monkeypatch.setattr(rounded_cache, "MAX_OTHER_BYTES", 1)
+    load(base)
+    assert len(roundings) == 3 * num_matrices
+    assert [len(each.folders) for each in cached_models()] == [1]
+
+
+@pytest.mark.parametrize("is_full", [True, False])
+def test_a_disk_that_takes_no_files_only_warns(base, cache, is_full, monkeypatch, capsys):
+    first = logits(load(base))
+    shutil.rmtree(cache)
+    if is_full:
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    else:
+        cache.touch()  # Permissions would not stop root.
+    assert logits(load(base)).equal(first)
+    assert capsys.readouterr().err.count("cannot be cached") == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the mappings of the process")
+def test_only_the_pages_in_use_take_memory(base, cache):
+    def resident_bytes():
+        maps = psutil.Process().memory_maps()
+        return [each.rss for each in maps if Path(each.path).is_relative_to(cache)]
+
+    model = load(base)
+    assert resident_bytes() == [0] * 8
+    logits(model)
+    assert all(resident_bytes())
+    del model.model.layers
+    gc.collect()
+    release_mapped_pages()
+    assert resident_bytes() == [0]
