@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import functools
 import gc
+import itertools
 import json
 import os
 import shutil
@@ -257,6 +258,15 @@ def _freeze_imported_modules() -> None:
     """Keep full garbage collections short although earlier tests have imported large libraries."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _repeatable_drafts() -> Iterator[None]:
+    """Give speculative decoding a clock that counts calls, so that drafts do not depend on load."""
+    with pytest.MonkeyPatch.context() as patch:
+        if module := sys.modules.get("coterie.llm.generation.speculation.speculator"):
+            patch.setattr(module, "perf_counter", itertools.count().__next__)
+        yield
 
 
 @pytest.fixture(autouse=True)

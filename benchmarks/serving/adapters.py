@@ -46,6 +46,7 @@ def save_adapters(model: str, folder: Path) -> None:
 @contextmanager
 def server(names: Sequence[str], folder: Path) -> Iterator[tuple[str, psutil.Process]]:
     command = [sys.executable, "-m", "coterie.cli", "serve", *names, "--port=0", "--json"]
+    command.append("--no-speculation")
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None

@@ -27,7 +27,7 @@ import torch
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from coterie.data.pretrained.model_files import download
 from coterie.llm.chat_prompt import render_prompt
-from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.load_engine import load_engine
 
@@ -103,7 +103,7 @@ def load_arms(name: str) -> tuple[Prompts, dict[int, dict[str, Arm]]]:
     """Return the prompts, and the arms for each number of clients."""
     import transformers
 
-    engine = load_engine(name, device="cpu")
+    engine = load_engine(name, device="cpu", options=EngineOptions(speculates=False))
     load = partial(transformers.AutoModelForCausalLM.from_pretrained, download(name))
     full, half = load(dtype=torch.float32), load(dtype=torch.bfloat16)
     both = {

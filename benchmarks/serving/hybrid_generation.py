@@ -19,7 +19,7 @@ import torch
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.serving.generation import Prompts, with_engine, with_generate
 from coterie.data.pretrained.model_files import download
-from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 
 SHAPE = {
@@ -112,7 +112,7 @@ def main() -> None:
     if not args.show:
         model, tokenizer = load(args.model)
         reference = copy.deepcopy(model).float()
-        engine = Engine(model, tokenizer)
+        engine = Engine(model, tokenizer, EngineOptions(speculates=False))
         results.add(measure_batching(engine, reference, args))
         results.add(measure_turns(engine, args))
     for title, key in ("Generated tokens per second", "arm"), ("Time to the first token", "turn"):

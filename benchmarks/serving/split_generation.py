@@ -28,7 +28,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
@@ -70,7 +70,15 @@ class Response:
 class Server:
     """A `coterie serve` process on a host, and its client."""
 
-    def __init__(self, bed: Bed, host: str, model: Path, folder: Path, num_stages: int = 0) -> None:
+    def __init__(
+        self,
+        bed: Bed,
+        host: str,
+        model: Path,
+        folder: Path,
+        num_stages: int = 0,
+        options: Sequence[str] = ("--no-speculation",),
+    ) -> None:
         import transformers
 
         tokenizer = transformers.AutoTokenizer.from_pretrained(model)
@@ -79,7 +87,7 @@ class Server:
         self._address, self._runs = bed.address_of(host), folder / host
         self._token = Access.choose("", folder / "token").token
         self._output = folder / f"{host}.log"
-        command = [*COTERIE, "serve", model, "--name", "model", "--runs", self._runs]
+        command = [*COTERIE, "serve", model, "--name", "model", "--runs", self._runs, *options]
         command += ["--host", self._address, "--port", 0, "--token-file", folder / "token"]
         if num_stages:
             command += ["--agents", 0, "--stages", num_stages, "--listen", f"{self._address}:0"]
@@ -104,6 +112,12 @@ class Server:
         (log,) = self._runs.glob("*/events.jsonl")
         events = map(json.loads, log.read_text().splitlines())
         return [each["chosen"]["split"] for each in events if each["kind"] == "decision"]
+
+    def metric(self, name: str) -> float:
+        with closing(HTTPConnection(self._address, self._port, PATIENCE_S)) as connection:
+            connection.request("GET", "/metrics", None, {"Authorization": f"Bearer {self._token}"})
+            page = connection.getresponse().read().decode()
+        return float(re.findall(rf"^{name}\S* (\S+)", page, re.MULTILINE)[0])
 
     def stream(
         self,

@@ -25,7 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from coterie.data.pretrained.model_files import download
 from coterie.llm.constraints.rules import OutputRules
-from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.open import open_model
 
@@ -145,7 +145,8 @@ def is_valid(text: str, schema: Any) -> bool:
 def measure(args: argparse.Namespace) -> Iterator[Row]:
     model, tasks, seeds = open_model(download(args.model)), [], itertools.count()
     # Two copies of the weights can differ in speed by more than the constraint costs.
-    engines = [model.engine, Engine(model.module, model.tokenizer)]
+    model.start_engine(speculates=False)  # Both sides must generate one token in each step.
+    engines = [model.engine, Engine(model.module, model.tokenizer, EngineOptions(speculates=False))]
     assert engines[0].path == engines[1].path
     for text, kind in TASKS.items():
         schema = kind.model_json_schema()

@@ -36,6 +36,8 @@ class Options(TypedDict, total=False):
     stages: PositiveInt | Literal["auto"]
     memory: str
     bits: Literal[32, 16, 8, 4]
+    speculation: bool
+    draft: str | Path
     runs: str | Path
 
 
@@ -56,8 +58,9 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
             text is a user's message if the model has a chat template or `system` is given.
             Otherwise the model continues it.
         **options: These options of `coterie chat`: `system`, `max_tokens`, `temperature`, `seed`,
-            `step`, `device`, `runs`, and for a large model `agents`, `stages`, `memory` and `bits`.
-            By default, the run's best weights generate up to 1,024 tokens greedily.
+            `step`, `device`, `runs`, `speculation`, `draft`, and for a large model `agents`,
+            `stages`, `memory` and `bits`. By default, the run's best weights generate up to 1,024
+            tokens greedily.
 
     Returns:
         The response, or a list of responses. A warning reports responses that were cut off.
@@ -67,7 +70,7 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
     """
     given = checked_options("coterie.generate", options, Options)
     runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
-    given |= {name: str(given[name]) for name in ("step", "stages") if name in given}
+    given |= {name: str(given[name]) for name in ("step", "stages", "draft") if name in given}
     flags = ChatOptions(**given)
     if isinstance(prompt, bytes) or not isinstance(prompt, Sequence):
         raise JobError(f"`prompt` is a {type(prompt).__name__}. Pass a text or a list.")

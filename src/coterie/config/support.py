@@ -843,6 +843,12 @@ _SERVERS = (
             "Remove the option, or serve without Ray.",
         ),
         Restriction(
+            "draft",
+            "`--draft`",
+            "Ray's nodes receive the weights of a single model.",
+            "Remove the option, or serve without Ray.",
+        ),
+        Restriction(
             "joining",
             "`--listen` or `--invite`",
             "They get their machines from the cluster.",

@@ -83,6 +83,7 @@ class AsyncEngine:
                     raise RuntimeError(str(output)) from output
                 client.waiting_since_s = None
                 count(key, output.num_prompt_tokens, output.num_cached_tokens)
+                self.figures.count_drafts(output.num_drafted_tokens, output.was_drafted)
                 num_open -= output.finish_reason is not None
                 yield key, output
 

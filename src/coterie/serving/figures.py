@@ -23,12 +23,19 @@ class GenerationFigures:
     num_prompt_tokens: int = 0
     num_cached_tokens: int = 0  # of prompts
     num_generated_tokens: int = 0
+    num_drafted_tokens: int = 0
+    num_accepted_tokens: int = 0  # of drafts
     num_waiting: int = 0  # requests without a token so far
     num_running: int = 0
     first_token_counts: list[int] = field(
         default_factory=lambda: [0] * (len(FIRST_TOKEN_LIMITS_S) + 1)
     )
     first_token_sum_s: float = 0.0
+
+    def count_drafts(self, num_drafted: int, num_accepted: int) -> None:
+        """Count the tokens of speculative decoding."""
+        self.num_drafted_tokens += num_drafted
+        self.num_accepted_tokens += num_accepted
 
     @contextmanager
     def request(self) -> Iterator[Callable[[int, int, int], None]]:

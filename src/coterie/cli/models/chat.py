@@ -131,7 +131,8 @@ def open_conversation(source: str, options: ChatOptions, runs: Path) -> Iterator
         with open_on_agents(source, options, runs) as model:
             yield Conversation.start(model, options.system)
     else:
-        yield Conversation.start(options.open_model(source, runs), options.system)
+        opened = options.with_draft(options.open_model(source, runs), runs)
+        yield Conversation.start(opened, options.system, options.speculation)
 
 
 def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:

@@ -17,7 +17,13 @@ import typer
 from coterie.cli.deployment.containers import wait_until
 from coterie.cli.inspection.dashboard import open_dashboard
 from coterie.cli.models.model_options import ModelOptions, Source, Sources
-from coterie.cli.models.serve_options import OWN_AGENTS, OWN_REPLICAS, ServeOptions, ServeSession
+from coterie.cli.models.serve_options import (
+    DRAFT_NEEDS_LANGUAGE_MODEL,
+    OWN_AGENTS,
+    OWN_REPLICAS,
+    ServeOptions,
+    ServeSession,
+)
 from coterie.cli.models.serve_split import needs_agents, serve_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
@@ -39,7 +45,16 @@ if TYPE_CHECKING:
 PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
 
 
-REPLICA_OPTIONS = ("name", "step", "model", "device", "max_batch", "max_body_mb", "max_wait_s")
+REPLICA_OPTIONS = (
+    "name",
+    "step",
+    "model",
+    "device",
+    "draft",
+    "max_batch",
+    "max_body_mb",
+    "max_wait_s",
+)
 
 
 @expand_options(ServeOptions)
@@ -133,6 +148,8 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
     elif len(session.sources) == 1 and needs_agents(options, source):
         serve_on_agents(session, source, invite(session, source, "stages"))
     elif options.num_stages != 1:
+        if options.draft:
+            raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(source.name))
         serve_in_stages(session, source)
     elif options.replicas > 1 or options.listen or _needs_own_process(options.device):
         serve_with_replicas(session, source)
@@ -259,6 +276,8 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
     yield from (f"--use={each}" for each in options.use or ())
     if options.bits:
         yield f"--bits={options.bits}"
+    if not options.speculation:
+        yield "--no-speculation"
     yield f"--runs={runs}"
 
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 
 OWN_REPLICAS, OWN_AGENTS = "replica-", "stage-"  # The start of local processes is not printed.
 MAX_STAGES = 10  # The planner considers no more.
+DRAFT_NEEDS_LANGUAGE_MODEL = "--draft needs a causal language model, which {} is not. Remove it."
+
+Model = TypeVar("Model", bound="OpenedModel")
 
 
 @dataclass(frozen=True)
@@ -63,9 +66,27 @@ class SplitOptions(ModelOptions):
             "time, but change the model's outputs.",
         ),
     ] = None
+    speculation: Annotated[
+        bool,
+        typer.Option(
+            "--speculation/--no-speculation",
+            help="Let a language model verify several drafted tokens in one forward pass where "
+            "that is faster. Responses stay the same, apart from rounding.",
+        ),
+    ] = True
+    draft: Annotated[
+        str,
+        typer.Option(
+            metavar="MODEL",
+            help="A much smaller language model with the same vocabulary, which drafts tokens. "
+            "Without it, drafts come only from the request's own text.",
+        ),
+    ] = ""
 
     def check(self) -> None:
         """Raise JobError for invalid options."""
+        if self.draft and not self.speculation:
+            raise JobError("A draft model needs speculation. Remove --draft or --no-speculation.")
         if self.bits not in (None, 32, 16, 8, 4):
             raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
         if self.num_local < (self.num_stages or 1) and not getattr(self, "listen", ""):
@@ -73,6 +94,19 @@ class SplitOptions(ModelOptions):
                 f"--agents {self.agents} is too few, because each stage needs an agent. Set it to "
                 f"{self.num_stages or 1} or more."
             )
+
+    def with_draft(self, model: Model, runs: Path) -> Model:
+        """Give a language model the draft model that `--draft` names, if any."""
+        if not self.draft:
+            return model
+        from coterie.serving.loading.load_draft import load_draft
+        from coterie.serving.loading.source import Source
+        from coterie.serving.models.language_model import LanguageModel
+
+        if not isinstance(model, LanguageModel):
+            raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(model.name))
+        draft = load_draft(Source.find(self.draft, runs), model.tokenizer, self.device or None)
+        return replace(model, draft=draft)
 
     @property
     def has_agents(self) -> bool:
@@ -221,6 +255,8 @@ class ServeOptions(SplitOptions):
             raise JobError(unsupported("serve-ray/split"))
         if (self.invite or self.listen) and self.engine == "ray":
             raise JobError(unsupported("serve-ray/joining"))
+        if self.draft and self.engine == "ray":
+            raise JobError(unsupported("serve-ray/draft"))
         if self.agents is not None and self.replicas > 1:
             raise JobError(unsupported("serve/replicas"))
         if self.engine not in ("local", "ray"):
@@ -248,7 +284,9 @@ class ServeOptions(SplitOptions):
         """The request limits of each serving process."""
         from coterie.serving.http.app import Limits
 
-        return Limits(self.max_batch, self.max_wait_s, self.max_body_mb << 20)
+        return Limits(
+            self.max_batch, self.max_wait_s, self.max_body_mb << 20, speculates=self.speculation
+        )
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
         """Load the trained model under the name that it is served with."""
@@ -258,14 +296,15 @@ class ServeOptions(SplitOptions):
     def open_models(self, sources: Sequence[str], runs: Path) -> OpenedModel:
         """Load one model, or several adapters together with their common base model."""
         if len(sources) == 1:
-            return self.open_model(sources[0], runs)
+            return self.with_draft(self.open_model(sources[0], runs), runs)
         from coterie.serving.loading.open_adapters import open_adapters
         from coterie.serving.loading.source import find_sources
 
         for source in sources:
             warn_if_newer_run(source, runs)
         found = find_sources(sources, runs)
-        return open_adapters(found, self.step, self.device or None, self.use_keys, self.bits)
+        model = open_adapters(found, self.step, self.device or None, self.use_keys, self.bits)
+        return self.with_draft(model, runs)
 
 
 @dataclass(frozen=True)

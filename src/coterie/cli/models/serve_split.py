@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from coterie.serving.models.language_model import LanguageModel
     from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.stages.generation_keeper import SplitSettings
+    from coterie.serving.stages.generation_service import GenerationService
     from coterie.stages.open_pool import PoolSettings
 
 
@@ -84,6 +85,7 @@ def serve_on_agents(session: ServeSession, source: Source, invitation: Invitatio
         on_plan=session.tell_plan,
     )
     service = GenerationService(source, options.step, options.use_keys, options.max_batch)
+    _set_speculation(service, options, session.runs)
     opening = partial(open_pool, invitation.extend(pool) if invitation else pool, session.tell)
     with service.running(opening, settings, follows_run=True) as keeper:
         app = ServingApp(service.model, options.limits, session.access)
@@ -120,9 +122,16 @@ def open_on_agents(name: str, options: SplitOptions, runs: Path) -> Iterator[Lan
     announce_device(options.device, options.num_local)
     pool = _pool_settings(options, source)
     service = GenerationService(source, options.step, options.use_keys, max_running=1)
+    _set_speculation(service, options, runs)
     settings = replace(_split_settings(options, source), on_change=tell)
     with service.running(partial(open_pool, pool, tell), settings):
         yield service.model
+
+
+def _set_speculation(service: GenerationService, options: SplitOptions, runs: Path) -> None:
+    speculator = service.engine.speculator
+    speculator.is_enabled = options.speculation
+    speculator.model = options.with_draft(service.model, runs).draft
 
 
 def _pool_settings(options: SplitOptions, source: Source) -> PoolSettings:

@@ -44,6 +44,7 @@ class ServeArguments(BaseModel):
     max_batch: PositiveInt = Limits.max_batch
     max_body_mb: PositiveInt = Limits.max_body_bytes >> 20
     max_wait_s: NonNegativeFloat = Limits.max_wait_s
+    speculation: bool = True
 
     def access(self) -> Access:
         """Read the clients' token. The file must exist, or each node would create its own."""
@@ -104,7 +105,12 @@ def open_replica(
     arguments: ServeArguments, access: Access, ask_host: AskHost | None = None, name: str = ""
 ) -> Iterator[ServingApp]:
     """Open a replica's application, which loads newer weights as soon as they appear."""
-    limits = Limits(arguments.max_batch, arguments.max_wait_s, arguments.max_body_mb << 20)
+    limits = Limits(
+        arguments.max_batch,
+        arguments.max_wait_s,
+        arguments.max_body_mb << 20,
+        speculates=arguments.speculation,
+    )
     with ExitStack() as stack:
         newer = _models(arguments, ask_host, stack)
         app = ServingApp(newer.open_newest(), limits, access)

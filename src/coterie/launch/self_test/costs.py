@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.launch.self_test import runs
 from coterie.launch.self_test.comparison import Outcome
-from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.machine.precision import pretrained_dtype, training_dtype
 from coterie.machine.torch_device import device_time_s, used_bytes
 from coterie.serving.loading.load import load
@@ -93,7 +93,8 @@ def of_generation(trial: runs.Trial) -> Outcome:
     """Compare the greedy responses to a batch of prompts, without the cache of shared prefixes."""
 
     def with_coterie() -> Step:
-        engine = Engine(load(trial.base), load_tokenizer(trial.base))
+        options = EngineOptions(speculates=False)  # Both sides must compute the same passes.
+        engine = Engine(load(trial.base), load_tokenizer(trial.base), options)
 
         def step() -> None:
             engine.reset()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import re
 import threading
 import weakref
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from typing import Any
 
 from coterie.config.installed import require_package
@@ -144,3 +146,15 @@ class Matcher:
             for token in self._end_tokens:
                 allowed[token // 8] &= ~(1 << token % 8)
         self.mask = Mask(bytes(allowed), self._thought_token)
+
+    def masks_after(self, tokens: Iterable[int]) -> tuple[Mask, ...]:
+        """Return the mask after each token, as far as the response could continue with them."""
+        trial, masks = copy.copy(self), []
+        trial._matcher = self._matcher.deep_copy()
+        with suppress(GenerationError):
+            for token in tokens:
+                if token in self._end_tokens or not trial.mask.allows(token):
+                    break
+                trial.advance(token)
+                masks.append(trial.mask)
+        return tuple(masks)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Collection, Generator, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +13,7 @@ from coterie.errors import CoterieError, quoted
 from coterie.llm.chat_template import end_token_ids
 from coterie.llm.constraints.matcher import Matcher, vocabulary_of
 from coterie.llm.generation.request import (
+    Draw,
     FinishReason,
     GenerationError,
     Limits,
@@ -19,8 +21,9 @@ from coterie.llm.generation.request import (
     Output,
     Request,
     Sampled,
+    count_accepted,
 )
-from coterie.llm.generation.scheduler import Sequence
+from coterie.llm.generation.scheduler import Chunk, Sequence
 from coterie.llm.generation.text import TextStream
 
 CONTEXT_KEYS = ("max_position_embeddings", "max_seq_len", "context_length", "max_target_positions")
@@ -52,6 +55,18 @@ class Response:
     def mask(self) -> Mask | None:
         """The tokens that may come next, or None if all may."""
         return None if self.matcher is None else self.matcher.mask
+
+    @property
+    def draw(self) -> Draw:
+        """How the next token is chosen."""
+        request, tokens = self.request, self.sequence.tokens
+        return Draw(request.sampling, tokens, len(request.prompt), request.logprobs, self.mask)
+
+    @property
+    def num_remaining(self) -> int:
+        """The number of tokens that `max_tokens` and the context still allow."""
+        end = len(self.request.prompt) + (self.request.max_tokens or self.context_tokens)
+        return min(end, self.context_tokens) - len(self.sequence.tokens)
 
 
 class BaseEngine(ABC):
@@ -142,7 +157,34 @@ class BaseEngine(ABC):
             for request_id in indices:
                 self.cancel(request_id)
 
-    def _extend(self, response: Response, sampled: Sampled) -> Output:
+    def _accept(self, chunk: Chunk, rows: list[Sampled | Exception]) -> StepOutputs:
+        """Add the tokens that were sampled for a chunk, up to the first that was not drafted."""
+        response, outputs = self._responses[chunk.id], StepOutputs()
+        num_accepted = count_accepted(chunk.draft, rows)
+        if chunk.num_drafted and isinstance(rows[num_accepted], Exception):
+            # A mask does not hide values that are not finite, so the draft may be the cause.
+            response.sequence.retry_without_drafts()
+            return []
+        with self._ending_on_error(chunk.id, outputs):
+            for index, row in enumerate(rows[: num_accepted + 1]):
+                num_drafted = 0 if index else chunk.num_drafted
+                output = self._extend(response, checked(row), num_drafted, index < num_accepted)
+                outputs.append((chunk.id, output))
+                if output.finish_reason is not None:
+                    break
+        return outputs
+
+    @contextmanager
+    def _ending_on_error(self, key: int, outputs: StepOutputs) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # One response must not end the others.
+            self.cancel(key)
+            outputs.append((key, as_failure(error)))
+
+    def _extend(
+        self, response: Response, sampled: Sampled, num_drafted: int, was_drafted: bool
+    ) -> Output:
         """Add a token to a response, and end the response if that was its last."""
         sequence = response.sequence
         scored = range(1, len(response.request.prompt)) if response.is_scoring else ()
@@ -164,6 +206,8 @@ class BaseEngine(ABC):
             scores,
             stop=response.text.stop,
             num_prompt_tokens=len(response.request.prompt),
+            num_drafted_tokens=num_drafted,
+            was_drafted=was_drafted,
         )
 
     def _decode(self, response: Response, token: int) -> tuple[str, FinishReason | None]:
@@ -172,12 +216,17 @@ class BaseEngine(ABC):
         if token in ends and not request.ignore_eos:
             return stream.finish(), "stop"
         text = stream.add(token)
-        length = len(response.sequence.tokens)
-        is_full = length >= response.context_tokens
-        if is_full or length - len(request.prompt) == request.max_tokens:
+        if response.num_remaining <= 0:
             text += stream.finish()
             return text, "stop" if stream.is_stopped else "length"
         return text, "stop" if stream.is_stopped else None
+
+
+def checked(sampled: Sampled | Exception) -> Sampled:
+    """Return a token, or raise the error that has taken its place."""
+    if isinstance(sampled, Exception):
+        raise sampled
+    return sampled
 
 
 def as_failure(cause: Exception) -> GenerationError:

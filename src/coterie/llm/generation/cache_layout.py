@@ -22,6 +22,7 @@ class CacheLayout:
     # A cache of more tokens than this has overwritten what it knew about its prefixes, and needs a
     # snapshot to return to one. None stands for a cache that overwrites nothing.
     rewind_tokens: int | None = None
+    rewinds_last_chunk: bool = False  # true if even a longer cache can drop that chunk's tokens
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> CacheLayout:
@@ -35,6 +36,11 @@ class CacheLayout:
     def to_json(self) -> dict[str, Any]:
         """Return the layout as JSON values."""
         return asdict(self)
+
+    def can_draft(self, num_tokens: int) -> bool:
+        """Check whether a cache of this length can drop the rejected tokens at its end."""
+        can_rewind = self.rewind_tokens is None or num_tokens <= self.rewind_tokens
+        return self.splits_prompts and (can_rewind or self.rewinds_last_chunk)
 
     def num_bytes(self, capacity: int, snapshots: Iterable[int] = ()) -> int:
         """Return the size of a cache for `capacity` tokens, with snapshots at some positions."""

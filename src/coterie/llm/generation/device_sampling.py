@@ -79,7 +79,7 @@ def _masks(draw: Draw) -> list[bytes | None]:
     if draw.mask is None:
         return [None]
     bits, token = draw.mask
-    if token is None or token // 8 >= len(bits) or not bits[token // 8] >> token % 8 & 1:
+    if token is None or not draw.mask.allows(token):
         return [bits]
     without = bytearray(bits)
     without[token // 8] ^= 1 << token % 8

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -20,14 +19,17 @@ from coterie.llm.generation.base_engine import (
     Response,
     StepOutputs,
     as_failure,
+    checked,
     end_tokens,
     model_context_tokens,
 )
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.llm.generation.choose_tokens import choose_tokens
 from coterie.llm.generation.image_responses import ImageResponses
-from coterie.llm.generation.request import Draw, Limits, Sampled, Target
+from coterie.llm.generation.request import Draft, Draw, Limits, Target
 from coterie.llm.generation.scheduler import MAX_SCORED_TOKENS, Chunk, Scheduler, Sequence
+from coterie.llm.generation.speculation.draft_model import DraftModel
+from coterie.llm.generation.speculation.speculator import Speculator
 from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
 from coterie.machine.torch_device import free_bytes
@@ -47,6 +49,7 @@ class EngineOptions:
     cache_bytes: int | None = None  # for all caches and snapshots, which also limits the context
     max_batch_tokens: int | None = None  # the tokens of one forward pass
     speculates: bool = True  # whether passes also verify drafted tokens
+    draft: DraftModel | None = None  # Without it, drafts come only from lookup.
 
 
 class Engine(BaseEngine):
@@ -91,6 +94,7 @@ class Engine(BaseEngine):
             options.max_batch_tokens or default_batch_tokens,
             budgets=(budget,),
         )
+        self._speculator = Speculator(limits.vocabulary_size, options.speculates, options.draft)
         self._images = ImageResponses(module, context_tokens)
         self.limits = replace(limits, context_tokens=context_tokens)
         super().__init__(tokenizer, (), options.max_running)
@@ -104,6 +108,7 @@ class Engine(BaseEngine):
         if not self._responses:
             return []
         batch = self._scheduler.schedule()
+        batch, drafts, finish = self._speculator.extend(batch, self._scheduler, self._responses)
         with_images = {key for key, each in self._responses.items() if each.request.images}
         texts, image_chunks = self._images.take(batch, with_images)
         try:
@@ -112,28 +117,20 @@ class Engine(BaseEngine):
             return self._fail_running(error)
         self._scheduler.advance(batch)
         outputs: StepOutputs = []
-        draws: dict[int, tuple[Tensor, Draw]] = {}
+        draws: dict[Chunk, list[tuple[Tensor, Draw]]] = {}
         for chunk, logits_NV in (*computed, *((each, torch.empty(0)) for each in image_chunks)):
             with self._ending_on_error(chunk.id, outputs), selecting(self._adapter_of(chunk)):
                 self._score(chunk, logits_NV)
                 if chunk.needs_logits:
-                    draws[chunk.id] = self._draw(chunk, logits_NV)
+                    draws[chunk] = self._draws(chunk, logits_NV, drafts.get(chunk.id, Draft()))
         try:
-            chosen = choose_tokens([*draws.values()])
+            chosen = iter(choose_tokens([row for rows in draws.values() for row in rows]))
         except Exception as error:  # The device has failed or is full.
             return outputs + self._fail_running(error)
-        for key, sampled in zip(draws, chosen, strict=True):
-            with self._ending_on_error(key, outputs):
-                outputs.append((key, self._extend(self._responses[key], _checked(sampled))))
+        finish()
+        for chunk, rows in draws.items():
+            outputs += self._accept(chunk, [next(chosen) for _ in rows])
         return outputs
-
-    @contextmanager
-    def _ending_on_error(self, key: int, outputs: StepOutputs) -> Iterator[None]:
-        try:
-            yield
-        except Exception as error:  # One response must not end the others.
-            self.cancel(key)
-            outputs.append((key, as_failure(error)))
 
     def _adapter_of(self, chunk: Chunk) -> str:
         return self._responses[chunk.id].request.adapter
@@ -150,13 +147,12 @@ class Engine(BaseEngine):
                 _record_scores(response, start, part)
                 start += len(part)
 
-    def _draw(self, chunk: Chunk, logits_NV: Tensor) -> tuple[Tensor, Draw]:
-        """Ask for the token after a chunk. The logits of a response to images are computed here."""
+    def _draws(self, chunk: Chunk, logits_NV: Tensor, draft: Draft) -> list[tuple[Tensor, Draw]]:
+        """Ask for a chunk's new tokens. The logits of a response to images are computed here."""
         response = self._responses[chunk.id]
-        request, tokens = response.request, response.sequence.tokens
-        logits_V = self._images.logits(chunk, request.images) if request.images else logits_NV[-1]
-        num_prompt = len(request.prompt)
-        return logits_V, Draw(request.sampling, tokens, num_prompt, request.logprobs, response.mask)
+        if images := response.request.images:
+            return [(self._images.logits(chunk, images), response.draw)]
+        return [*zip(logits_NV[len(chunk.targets) :], draft.draws(response.draw), strict=True)]
 
     def _enqueue(self, sequence: Sequence) -> None:
         # Equal tokens may stand for different images.
@@ -184,19 +180,14 @@ class Engine(BaseEngine):
         self._scheduler = replace(self._scheduler)
         self._runner.clear()
         self._images.clear()
-
-
-def _checked(sampled: Sampled | Exception) -> Sampled:
-    if isinstance(sampled, Exception):
-        raise sampled
-    return sampled
+        self._speculator.clear()
 
 
 def _record_scores(response: Response, start: int, logits_NV: Tensor) -> None:
     prompt, num_top = response.request.prompt, response.request.prompt_logprobs or 0
     targets = (Target(token, num_top) for token in prompt[start + 1 :])
     scores = choose_tokens([*zip(logits_NV, targets, strict=False)])
-    response.scores.update(enumerate(map(_checked, scores), start + 1))
+    response.scores.update(enumerate(map(checked, scores), start + 1))
 
 
 def _cache_budget(

@@ -57,9 +57,10 @@ class LockstepRunner:
         self._caches = SequenceCaches()
 
     def _compute(self, chunk: Chunk, hidden_1TW: Tensor | None) -> Tensor:
+        cache = self._caches.get(chunk.id, chunk.start)
         previous = _CONTINUES.set(chunk.start > 0)
         try:
-            output, cache = self._part.forward(chunk, hidden_1TW, self._caches.get(chunk.id))
+            output, cache = self._part.forward(chunk, hidden_1TW, cache)
         finally:
             _CONTINUES.reset(previous)
         self._caches.put(chunk.id, cache, chunk.start + len(chunk.tokens))

@@ -51,7 +51,9 @@ class PackedRunner:
         self._caches = [_caches(part, each, layers[each[0]]) for each in groups.values()]
         windows = (layer.window - 1 for layer in layers.values() if layer.window)
         sizes = tuple(map(_cache_size, layers.values()))
-        self.layout = CacheLayout(sizes, part.dtype.itemsize, True, min(windows, default=None))
+        self.layout = CacheLayout(
+            sizes, part.dtype.itemsize, True, min(windows, default=None), rewinds_last_chunk=True
+        )
 
     def run(self, batch: Batch, hidden_1TW: Tensor | None = None) -> Tensor:
         """Compute a batch, and return an output of the shape (1, rows, width)."""

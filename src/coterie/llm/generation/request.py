@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import secrets
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -86,6 +87,9 @@ class Mask(NamedTuple):
     bits: bytes  # one for each token, lowest bit first
     unforced: int | None = None  # a token that is chosen only if it would also be without the mask
 
+    def allows(self, token: int) -> bool:
+        return token // 8 < len(self.bits) and bool(self.bits[token // 8] >> token % 8 & 1)
+
 
 @dataclass(frozen=True)
 class Request:
@@ -144,6 +148,22 @@ class Draw(NamedTuple):
     mask: Mask | None = None
 
 
+class Draft(NamedTuple):
+    """Guesses of a response's next tokens, which a forward pass verifies."""
+
+    tokens: tuple[int, ...] = ()
+    masks: tuple[Mask, ...] = ()  # one after each token, if the response has a constraint
+    following: tuple[int, ...] = ()  # further guesses, from which the next draft may come
+
+    def draws(self, first: Draw) -> list[Draw]:
+        """Return the draw of the response's next token, and the draw after each drafted token."""
+        masks = self.masks or (None,) * len(self.tokens)
+        return [first] + [
+            first._replace(tokens=[*first.tokens, *self.tokens[:length]], mask=mask)
+            for length, mask in enumerate(masks, 1)
+        ]
+
+
 class Target(NamedTuple):
     """Asks for the log-probability of a prompt's token, and for those of some alternatives."""
 
@@ -159,6 +179,16 @@ class Sampled(NamedTuple):
     top: tuple[tuple[int, float], ...] = ()
 
 
+def count_accepted(drafted: Iterable[int], rows: Iterable[object]) -> int:
+    """Return how many leading tokens of a draft equal those that were sampled in their places.
+
+    >>> count_accepted([4, 5, 6], [Sampled(4), Sampled(9), Sampled(6), Sampled(7)])
+    1
+    """
+    pairs = zip(drafted, rows, strict=False)
+    return [*(isinstance(row, Sampled) and row.token == n for n, row in pairs), False].index(False)
+
+
 @dataclass(frozen=True)
 class Output:
     """One generated token. The last output of a request has a `finish_reason`."""
@@ -172,6 +202,9 @@ class Output:
     prompt_logprobs: tuple[Sampled, ...] = ()  # of prompt[1:], in the first output of a request
     stop: str = ""  # the stop string that has ended the response
     num_prompt_tokens: int = 0
+    # These describe only how the token was computed. A pass counts its draft in its first output.
+    num_drafted_tokens: int = field(default=0, compare=False)
+    was_drafted: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)

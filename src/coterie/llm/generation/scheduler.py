@@ -8,6 +8,9 @@ a new sequence starts from a copy of the longest prefix that any cache holds.
 Recurrent and sliding-window layers overwrite their state, so their caches can return only to the
 prefixes at which a snapshot was taken.
 
+A chunk may end with drafted tokens. They count as computed only once the sequence has gained the
+same tokens. Otherwise its next chunk starts before them, which makes the runner drop them.
+
 The scheduler never sees a tensor. A `Batch` is plain data that tells a runner all it has to do.
 """
 
@@ -46,6 +49,8 @@ class Sequence:
     num_prompt: int = field(init=False)
     snapshots: tuple[int, ...] = ()  # the lengths of the prefixes that the cache can return to
     stops: tuple[int, ...] = ()  # the positions in the prompt at which to take a snapshot
+    draft: tuple[int, ...] = ()  # the unverified tokens that the cache has after `num_computed`
+    may_draft: bool = True
 
     def __post_init__(self) -> None:
         self.num_prompt = len(self.tokens)
@@ -54,6 +59,12 @@ class Sequence:
     def num_pending(self) -> int:
         """The number of tokens to compute before the next one can be sampled."""
         return len(self.tokens) - self.num_computed
+
+    def retry_without_drafts(self) -> None:
+        """Have the last token computed again, and allow no more drafts."""
+        if self.draft:
+            self.num_computed -= 1
+        self.draft, self.may_draft = (), False
 
 
 class Allocate(NamedTuple):
@@ -87,13 +98,28 @@ class Chunk(NamedTuple):
     id: int
     start: int
     tokens: tuple[int, ...]
-    needs_logits: bool  # true if the chunk ends with the sequence's last token
+    needs_logits: bool  # true if the chunk includes the sequence's last token
     targets: tuple[int, ...] = ()  # the prompt's next token for each leading token that is scored
+    num_drafted: int = 0  # the tokens at the end that are only guesses
+
+    @property
+    def draft(self) -> tuple[int, ...]:
+        return self.tokens[len(self.tokens) - self.num_drafted :]
+
+    @property
+    def known_end(self) -> int:
+        """The position after the last token that is not drafted."""
+        return self.start + len(self.tokens) - self.num_drafted
 
     @property
     def logit_rows(self) -> list[int]:
         """The indices of the tokens whose logits are needed."""
-        return [*range(len(self.targets)), *[len(self.tokens) - 1] * self.needs_logits]
+        size, num_sampled = len(self.tokens), self.needs_logits + self.num_drafted
+        return [*range(len(self.targets)), *range(size - num_sampled, size)]
+
+    def with_draft(self, draft: tuple[int, ...]) -> Chunk:
+        """Append drafted tokens to a chunk that ends with its sequence's last token."""
+        return self._replace(tokens=self.tokens + draft, num_drafted=len(draft))
 
 
 def logit_rows(chunks: Iterable[Chunk]) -> list[int]:
@@ -153,6 +179,8 @@ class Scheduler:
         The sequences are spread over `num_in_flight` batches, which must be computed in order. Call
         `advance` before the next call.
         """
+        for sequence in self.running:
+            self._keep_accepted(sequence)
         self._grow_caches()
         self._admit_waiting()
         max_chunks = math.ceil(len(self.running) / num_in_flight)
@@ -164,17 +192,30 @@ class Scheduler:
 
     def advance(self, batch: Batch) -> None:
         """Count a batch as computed. The caller appends the tokens that it samples."""
-        ends = {chunk.id: chunk.start + len(chunk.tokens) for chunk in batch.chunks}
+        chunks = {chunk.id: chunk for chunk in batch.chunks}
         for sequence in self.running:
-            if sequence.id in ends:
-                sequence.num_computed = ends[sequence.id]
+            if chunk := chunks.get(sequence.id):
+                sequence.num_computed, sequence.draft = chunk.known_end, chunk.draft
                 self._take_snapshot_if_due(sequence)
+
+    def draft_room(self, sequence: Sequence, limit: int) -> int:
+        """Return how many tokens can be drafted after a running sequence, up to `limit`.
+
+        A draft needs no additional cache, and never passes the position of a snapshot.
+        """
+        length = len(sequence.tokens)
+        room = min(limit, sequence.capacity - length)
+        if self._rewind_tokens is not None:
+            room = min(room, -length % SNAPSHOT_INTERVAL_TOKENS)
+        can_rewind = all(layout.can_draft(length + room) for layout, _ in self.budgets)
+        return room if can_rewind and sequence.may_draft and not sequence.is_private else 0
 
     def remove(self, sequence: Sequence, keeps_cache: bool = True) -> None:
         """Remove a finished or cancelled sequence, and keep its cache for later prompts."""
         if sequence in self.waiting:
             self.waiting.remove(sequence)
             return
+        self._keep_accepted(sequence)
         self.running.remove(sequence)
         if keeps_cache and self._shares(sequence) and sequence.num_computed >= PREFIX_BLOCK_TOKENS:
             self.finished.append(sequence)
@@ -182,6 +223,18 @@ class Scheduler:
             self._release(sequence)
         if len(self.finished) > self.max_running:
             self._release(self.finished.pop(0))
+
+    def _keep_accepted(self, sequence: Sequence) -> None:
+        """Count the drafted tokens that the sequence has gained as computed."""
+        if not (sequence.draft and sequence.num_pending):
+            return
+        gained = sequence.tokens[sequence.num_computed : -1]  # The last token needs its logits.
+        for drafted, token in zip(sequence.draft, gained, strict=False):
+            if drafted != token:
+                break
+            sequence.num_computed += 1
+            self._take_snapshot_if_due(sequence)
+        sequence.draft = ()
 
     def _grow_caches(self) -> None:
         """Make room for each sequence's newest token, preempting the youngest if necessary."""
@@ -321,11 +374,12 @@ class Scheduler:
         return True
 
     def _allocate(self, sequence: Sequence, source: Sequence, num_copied: int) -> None:
-        sequence.num_computed = num_copied
+        sequence.num_computed, sequence.draft = num_copied, ()
         self._changes.append(Allocate(sequence.id, sequence.capacity, source.id, num_copied))
 
     def _release(self, sequence: Sequence) -> None:
         sequence.capacity, sequence.num_computed, sequence.snapshots = 0, 0, ()
+        sequence.draft = ()
         self._changes.append(Release(sequence.id))
 
 

@@ -30,9 +30,9 @@ class SequenceCaches:
         self._lengths: dict[int, int] = {}
         self._snapshots: dict[int, dict[int, Any]] = {}
 
-    def get(self, key: int) -> Any:
-        """Return the cache of a sequence."""
-        return self._caches[key]
+    def get(self, key: int, num_tokens: int) -> Any:
+        """Return the cache of a sequence, without any rejected draft after `num_tokens`."""
+        return _cropped(self._caches[key], self._lengths[key] - num_tokens)
 
     def put(self, key: int, cache: Any, num_tokens: int) -> None:
         """Store the cache that the model has returned."""
@@ -59,11 +59,14 @@ class SequenceCaches:
             return None
         if (snapshot := self._snapshots[source].get(num_tokens)) is not None:
             return _restored(snapshot, self._caches[source])
-        cache, num_removed = copy_of(self._caches[source]), self._lengths[source] - num_tokens
-        for layer in cache_layers(cache):
-            if num_removed and getattr(layer, "keys", None) is not None:
-                layer.crop(-num_removed)
-        return cache
+        return _cropped(copy_of(self._caches[source]), self._lengths[source] - num_tokens)
+
+
+def _cropped(cache: Any, num_removed: int) -> Any:
+    for layer in cache_layers(cache) if num_removed else ():
+        if getattr(layer, "keys", None) is not None:
+            layer.crop(-num_removed)
+    return cache
 
 
 def rewind_tokens(cache: Any) -> int | None:

@@ -78,7 +78,7 @@ class WholeModel:
     ) -> tuple[Tensor, Any]:
         """Continue one sequence, and return its logits if they are needed, and its cache."""
         inputs = {**self._inputs([chunk]), **self._options, **options}
-        if chunk.targets or not self._options:
+        if chunk.targets or chunk.num_drafted or not self._options:
             inputs.pop("logits_to_keep", None)
         if cache is None:
             inputs["attention_mask"] = torch.ones_like(inputs["input_ids"])

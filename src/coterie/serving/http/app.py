@@ -79,6 +79,7 @@ class Limits:
     max_wait_s: float = 10.0  # Requests are rejected while more work than this is queued.
     max_body_bytes: int = 64 << 20
     max_held_bytes: int = 512 << 20  # for all bodies that are being read or are queued
+    speculates: bool = True  # whether the batches of a language model may have drafted tokens
 
 
 class ServingApp:
@@ -118,7 +119,7 @@ class ServingApp:
         """Give a language model its thread, or warn that it serves only the other protocols."""
         if model.async_engine is not None:  # A split model keeps its engine for newer weights.
             return model
-        if obstacle := model.start_engine(self.limits.max_batch):
+        if obstacle := model.start_engine(self.limits.max_batch, self.limits.speculates):
             _LOGGER.warning("The OpenAI API is not available for %s. %s", model.name, obstacle)
             return model
         engine = AsyncEngine(model, self.limits.max_wait_s, self._set_hung)

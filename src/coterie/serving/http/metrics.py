@@ -83,6 +83,8 @@ def _generation_metrics(figures: GenerationFigures, model: str) -> Iterator[Metr
         (counter, "prompt_tokens", "Tokens of prompts.", figures.num_prompt_tokens),
         (counter, "cached_tokens", "Tokens of prompts from a cache.", figures.num_cached_tokens),
         (counter, "generated_tokens", "Tokens of responses.", figures.num_generated_tokens),
+        (counter, "drafted_tokens", "Tokens of speculative drafts.", figures.num_drafted_tokens),
+        (counter, "accepted_tokens", "Drafted tokens in responses.", figures.num_accepted_tokens),
         (gauge, "waiting_requests", "Requests without a first token.", figures.num_waiting),
         (gauge, "running_requests", "Requests that are generating.", figures.num_running),
     ):

@@ -24,6 +24,7 @@ from coterie.llm.generation.adapters import selecting
 from coterie.llm.generation.base_engine import BaseEngine, end_tokens
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Output, Request, Sampling
+from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.text import as_outputs, token_bytes
 from coterie.llm.generation.whole_model import UnsupportedModel
 from coterie.llm.responses.chat_format import ChatFormat, Options
@@ -69,6 +70,7 @@ class LanguageModel(TextGenerator):
     # Describes the same module as a function from tokens to logits, which can be exported.
     as_torch_model: Callable[[], TorchModel] | None = field(default=None, repr=False)
     async_engine: Any = field(default=None, repr=False)  # set by a server, which owns the engine
+    draft: DraftModel | None = field(default=None, repr=False)  # for its engine
     adapter: str = ""  # its name among the module's adapters, if the module has several
     others: tuple[LanguageModel, ...] = ()  # The first of those adapters lists the rest.
     _tokenizers: Mapping[str, Any] = field(default_factory=dict, repr=False)  # by adapter
@@ -83,11 +85,13 @@ class LanguageModel(TextGenerator):
         joined = (replace(each, _tokenizers=tokenizers, _engine=self._engine) for each in others)
         return replace(self, _tokenizers=tokenizers, others=tuple(joined))
 
-    def start_engine(self, max_running: int = EngineOptions.max_running) -> str:
+    def start_engine(
+        self, max_running: int = EngineOptions.max_running, speculates: bool = True
+    ) -> str:
         """Build the engine unless it exists. Return why the model cannot have one, or else ""."""
         if not self._engine:
             try:
-                options = EngineOptions(max_running)
+                options = EngineOptions(max_running, speculates=speculates, draft=self.draft)
                 self._engine.append(Engine(self.module, self.tokenizer, options, self._tokenizers))
             except UnsupportedModel as error:
                 self._engine.append(str(error))

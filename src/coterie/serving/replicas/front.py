@@ -103,14 +103,16 @@ class FrontApp:
     async def _generate(self, request: Request, emit: Emit) -> Frames:
         """Forward a request for generated text, and count its tokens from the replica's records."""
         assert self.pool is not None
+        figures = self.figures.generation
 
         def emit_counted(data: bytes, record: bytes) -> None:
             if isinstance(values := orjson.loads(record), list):  # The first has no token.
                 index, output = values
                 count(index, output["num_prompt_tokens"], output["num_cached_tokens"])
+                figures.count_drafts(output["num_drafted_tokens"], output["was_drafted"])
             emit(data, record)
 
-        with self.figures.generation.request() as count:
+        with figures.request() as count:
             return await Continuation(self.pool, request, emit_counted).forward()
 
     async def _model_metrics(self) -> bytes:

@@ -8,16 +8,24 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
+from dataclasses import replace
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from coterie.errors import Unavailable
-from coterie.llm.generation.base_engine import BaseEngine, Response, StepOutputs, as_failure
+from coterie.llm.generation.base_engine import (
+    BaseEngine,
+    Response,
+    StepOutputs,
+    as_failure,
+    checked,
+)
 from coterie.llm.generation.engine_thread import STOPPED
-from coterie.llm.generation.request import GenerationError, Limits, Sampled
-from coterie.llm.generation.scheduler import Batch, Chunk, Scheduler, Sequence
+from coterie.llm.generation.request import Draft, GenerationError, Limits
+from coterie.llm.generation.scheduler import Batch, Scheduler, Sequence
+from coterie.llm.generation.speculation.speculator import Speculation, Speculator
 from coterie.serving.stages.generation_pipeline import GenerationPipeline, Pass, Results
 from coterie.stages.generation.wire import Json, write_sampling, write_scoring
 
@@ -34,8 +42,10 @@ _LOGGER = logging.getLogger("coterie.serving")
 class _Replica:
     """A pipeline, and the scheduler that knows the state of its caches."""
 
-    def __init__(self, pipeline: GenerationPipeline, max_running: int) -> None:
-        self.pipeline = pipeline
+    def __init__(
+        self, pipeline: GenerationPipeline, max_running: int, speculator: Speculator
+    ) -> None:
+        self.pipeline, self.speculator = pipeline, speculator
         self.scheduler = Scheduler(
             pipeline.cache_tokens,
             max_running,
@@ -53,14 +63,15 @@ class _Replica:
         cached = self.scheduler.longest_prefix(sequence)[1] / len(sequence.tokens)
         return (len(self.sequences) + 1 - cached / 2) / self.pipeline.share
 
-    def next_batch(self) -> Batch | None:
+    def next_batch(self, responses: Mapping[int, Response]) -> Speculation | None:
         """Return a batch if a stage is free. The sequences are spread so that all stages work."""
         num_stages = len(self.pipeline.agents)
         if self.num_in_flight >= num_stages:
             return None
         batch = self.scheduler.schedule(num_stages)
-        self.scheduler.advance(batch)
-        return batch if batch.chunks else None
+        work = self.speculator.extend(batch, self.scheduler, responses)
+        self.scheduler.advance(work.batch)
+        return work if batch.chunks else None
 
 
 class StagedEngine(BaseEngine):
@@ -74,6 +85,7 @@ class StagedEngine(BaseEngine):
     ) -> None:
         super().__init__(tokenizer, end_tokens, max_running)
         self.limits = limits
+        self.speculator = Speculator(limits.vocabulary_size)  # Each new pipeline gets a copy.
         self.pipelines: tuple[GenerationPipeline, ...] = ()
         self.is_draining = False  # New requests wait while the others finish.
         self.failure: Exception | None = None  # why there will be no more pipelines
@@ -83,7 +95,7 @@ class StagedEngine(BaseEngine):
         self._placed: dict[int, _Replica] = {}  # by request id
         self._num_losses: Counter[int] = Counter()
         self._too_long: set[int] = set()  # the requests that have been reported as waiting
-        self._done: SimpleQueue[tuple[_Replica, Batch, Future[Results]]] = SimpleQueue()
+        self._done: SimpleQueue[tuple[_Replica, Speculation, Future[Results]]] = SimpleQueue()
 
     @property
     def has_begun_responses(self) -> bool:
@@ -101,7 +113,7 @@ class StagedEngine(BaseEngine):
                 outputs.append((key, Unavailable(STOPPED)))
         self._send_batches()
         try:
-            replica, batch, future = self._done.get(timeout=POLL_S)
+            replica, work, future = self._done.get(timeout=POLL_S)
         except Empty:
             return outputs
         replica.num_in_flight -= 1
@@ -113,12 +125,14 @@ class StagedEngine(BaseEngine):
             failed = [self._fail(each.id, error) for each in list(replica.scheduler.running)]
             self._drop(replica)
             return [*outputs, *failed]
-        return outputs + self._accept(batch, results)
+        work.finish()
+        return outputs + self._read_results(work.batch, results)
 
     def reset(self) -> None:
         """Drop all requests and caches."""
         self._responses, self._replicas, self._placed, self._begun = {}, {}, {}, set()
         self._num_losses.clear()
+        self.speculator.clear()
 
     def _enqueue(self, sequence: Sequence) -> None:
         """Give a sequence to the best replica. Without one, the next step tries again."""
@@ -127,7 +141,7 @@ class StagedEngine(BaseEngine):
         num_tokens = len(sequence.tokens)
         if able := [r for r in self._replicas.values() if num_tokens <= r.pipeline.cache_tokens]:
             self._begun.add(sequence.id)
-            sequence.num_computed = sequence.capacity = 0
+            sequence.num_computed, sequence.capacity, sequence.draft = 0, 0, ()
             self._placed[sequence.id] = min(able, key=lambda each: each.cost(sequence))
             self._placed[sequence.id].scheduler.add(sequence)
         elif sequence.id not in self._too_long:
@@ -154,7 +168,8 @@ class StagedEngine(BaseEngine):
             self._drop(replica)
         for pipeline in usable:
             if pipeline not in self._replicas:
-                self._replicas[pipeline] = _Replica(pipeline, self.max_running)
+                speculator = replace(self.speculator)
+                self._replicas[pipeline] = _Replica(pipeline, self.max_running, speculator)
         hopeless = [key for key, num in self._num_losses.items() if num >= MAX_LOSSES]
         outputs: StepOutputs = [
             self._fail(key, GenerationError(TOO_MANY_LOSSES)) for key in hopeless
@@ -171,33 +186,33 @@ class StagedEngine(BaseEngine):
 
     def _send_batches(self) -> None:
         for replica in self._replicas.values():
-            while (batch := replica.next_batch()) is not None:
-                self._send(replica, batch)
+            while (work := replica.next_batch(self._responses)) is not None:
+                self._send(replica, work)
 
-    def _send(self, replica: _Replica, batch: Batch) -> None:
+    def _send(self, replica: _Replica, work: Speculation) -> None:
         samplings: list[Json] = []
-        for chunk in batch.chunks:
+        for chunk in work.batch.chunks:
             each = self._responses[chunk.id]
             samplings += (write_scoring(each.request, target) for target in chunk.targets)
             if chunk.needs_logits:
-                samplings.append(write_sampling(each.request, each.sequence.tokens, each.mask))
-        future = replica.pipeline.submit(Pass(replica.num_sent, batch, samplings))
-        future.add_done_callback(lambda done: self._done.put((replica, batch, done)))
+                samplings.append(write_sampling(each.draw, work.drafts.get(chunk.id, Draft())))
+        future = replica.pipeline.submit(Pass(replica.num_sent, work.batch, samplings))
+        future.add_done_callback(lambda done: self._done.put((replica, work, done)))
         replica.num_sent += 1
         replica.num_in_flight += 1
 
-    def _accept(self, batch: Batch, results: Results) -> StepOutputs:
+    def _read_results(self, batch: Batch, results: Results) -> StepOutputs:
         outputs: StepOutputs = []
         for chunk, rows in zip(batch.chunks, results, strict=True):
             if (response := self._responses.get(chunk.id)) is None:
                 continue
-            try:
-                if (sampled := _read_rows(response, chunk, rows)) is None:
-                    continue
-                self._num_losses.pop(chunk.id, None)
-                outputs.append((chunk.id, self._extend(response, sampled)))
-            except Exception as error:  # One response must not end the others.
-                outputs.append(self._fail(chunk.id, error))
+            with self._ending_on_error(chunk.id, outputs):
+                scores = map(checked, rows[: len(chunk.targets)])
+                response.scores.update(enumerate(scores, chunk.start + 1))
+                # A sequence that was preempted in flight can be sampled twice at one position.
+                if chunk.needs_logits and len(response.sequence.tokens) == chunk.known_end:
+                    self._num_losses.pop(chunk.id, None)
+                    outputs += self._accept(chunk, rows[len(chunk.targets) :])
             self._withdraw_if_too_long(response.sequence)
         return outputs
 
@@ -211,18 +226,3 @@ class StagedEngine(BaseEngine):
     def _fail(self, request_id: int, cause: Exception) -> tuple[int, GenerationError]:
         self.cancel(request_id)
         return request_id, as_failure(cause)
-
-
-def _read_rows(
-    response: Response, chunk: Chunk, rows: list[Sampled | GenerationError]
-) -> Sampled | None:
-    """Record the scores of a chunk's targets, and return the response's next token if it has it."""
-    for index, row in enumerate(rows):
-        if isinstance(row, GenerationError):
-            raise row
-        if index < len(chunk.targets):
-            response.scores[chunk.start + index + 1] = row
-        # A sequence that was preempted in flight can be sampled twice at one position.
-        elif len(response.sequence.tokens) == chunk.start + len(chunk.tokens):
-            return row
-    return None

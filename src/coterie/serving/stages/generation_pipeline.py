@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from coterie.llm.generation.cache_layout import CacheBudget
-from coterie.llm.generation.request import GenerationError, Sampled
+from coterie.llm.generation.request import Sampled
 from coterie.llm.generation.scheduler import Batch, Chunk, Release
 from coterie.stages.chain import Hop, run_chain
 from coterie.stages.generation.wire import Json, read_sampled, write_batch
@@ -25,7 +25,7 @@ from coterie.transport.data.calls import CallLost
 
 URGENT = -1  # The first stage would be idle while an embedding waits behind whole batches.
 
-Results = list[list[Sampled | GenerationError]]  # for each of the `logit_rows` of each chunk
+Results = list[list[Sampled | Exception]]  # for each of the `logit_rows` of each chunk
 
 _PIPELINE_NUMBERS = itertools.count()
 
@@ -35,7 +35,7 @@ class Pass(NamedTuple):
 
     number: int  # counts from 0, which makes the stages drop their caches
     batch: Batch
-    samplings: list[Json]  # one for each of the batch's `logit_rows`
+    samplings: list[Json]  # one for each target, and one for each chunk that needs logits
 
 
 @dataclass
@@ -69,7 +69,7 @@ class GenerationPipeline:
     def __post_init__(self) -> None:
         self._loop, self._number = asyncio.get_running_loop(), next(_PIPELINE_NUMBERS)
         self._entrance = asyncio.Lock()  # No batch may overtake one that awaits its embeddings.
-        # The last stage returns the embedding of each token that it samples, which saves a call.
+        # The last stage embeds each new token and the likely next draft, which saves a call.
         self._embedded: dict[int, tuple[Chunk, Tensor]] = {}
 
     @property
@@ -94,14 +94,20 @@ class GenerationPipeline:
         hops.append(Hop(last, partial(self._forward, last, values)))
         response = (await run_chain(self.routes, hops, Message(tensors=tensors)))[-1]
         sampled = map(read_sampled, response.values["sampled"])
-        results = [[next(sampled) for _ in chunk.logit_rows] for chunk in work.batch.chunks]
-        self._keep_embeddings(work, results, response)
+        results: Results = [
+            [next(sampled) for _ in chunk.logit_rows] for chunk in work.batch.chunks
+        ]
+        self._keep_embeddings(work, response)
         return results
 
     async def _embed(self, batch: Batch) -> Tensor:
         """Return the first stage's input, of the shape (1, tokens, hidden size)."""
-        known = (self._embedded.pop(chunk.id, None) for chunk in batch.chunks)
-        rows = dict(each for each in known if each is not None)
+        rows: dict[Chunk, Tensor] = {}
+        for chunk in batch.chunks:
+            if chunk.id in self._embedded:
+                (known, hidden_1TH), size = self._embedded.pop(chunk.id), len(chunk.tokens)
+                if (known.start, known.tokens[:size]) == (chunk.start, chunk.tokens):
+                    rows[chunk] = hidden_1TH[:, :size]
         if missing := [chunk for chunk in batch.chunks if chunk not in rows]:
             values = {"chunks": [[chunk.start, chunk.tokens] for chunk in missing]}
             response = await self._call(self.agents[-1], "embed", Message(values), URGENT)
@@ -111,18 +117,17 @@ class GenerationPipeline:
             )
         return torch.cat([rows[chunk] for chunk in batch.chunks], 1)
 
-    def _keep_embeddings(self, work: Pass, results: Results, response: Message) -> None:
+    def _keep_embeddings(self, work: Pass, response: Message) -> None:
         if work.number == 0:
             self._embedded.clear()
         for change in work.batch.changes:
             if isinstance(change, Release):
                 self._embedded.pop(change.id, None)
-        pairs = zip(work.batch.chunks, results, strict=True)
-        ready = [(chunk, rows[-1]) for chunk, rows in pairs if chunk.needs_logits]
-        for row, (chunk, result) in enumerate(ready):
-            if isinstance(result, Sampled):
-                following = Chunk(chunk.id, chunk.start + len(chunk.tokens), (result.token,), True)
-                self._embedded[chunk.id] = following, response.tensors["hidden"][:, row : row + 1]
+        keys, row = [chunk.id for chunk in work.batch.chunks if chunk.needs_logits], 0
+        for key, (start, tokens) in zip(keys, response.values["embedded"], strict=True):
+            hidden_1TH = response.tensors["hidden"][:, row : row + len(tokens)]
+            self._embedded[key] = Chunk(key, start, tuple(tokens), True), hidden_1TH
+            row += len(tokens)
 
     async def _forward(
         self, agent: RemoteAgent, values: Json, previous: Message, tickets: Tickets | None

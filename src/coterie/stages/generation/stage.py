@@ -31,7 +31,7 @@ from coterie.machine.torch_device import device_free_bytes, empty_cache, used_by
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.stages.generation.shard_runner import choose_shard_runner
-from coterie.stages.generation.wire import Json, read_batch, sample_as_written
+from coterie.stages.generation.wire import Json, next_inputs, read_batch, read_sampling, sample_rows
 from coterie.stages.transfer import receive_temporarily
 from coterie.stages.wire import Message
 from coterie.stages.worker import StageContext, command
@@ -170,21 +170,15 @@ class GenerationStage:
 
     def _sample(self, batch: Batch, hidden_1TH: Tensor, samplings: Sequence[Json]) -> Message:
         if not samplings:
-            return Message({"sampled": []})
+            return Message({"sampled": [], "embedded": []})
         rows = to_device(torch.tensor(logit_rows(batch.chunks)), hidden_1TH.device)
         size, sampled = LOGIT_ROWS if hidden_1TH.is_cpu else GPU_LOGIT_ROWS, list[Sampled | str]()
+        draws = [row for each in samplings for row in read_sampling(each)]
         for part in torch.split(hidden_1TH[:, rows], size, 1):
-            written = samplings[len(sampled) : len(sampled) + size]
-            sampled += sample_as_written(self.shard.logits(part)[0], written)
-        chunks = [
-            (
-                min(how["position"], self._last_position),
-                [0 if isinstance(each, str) else each.token],
-            )
-            for how, each in zip(samplings, sampled, strict=True)
-            if "position" in how
-        ]
-        return Message({"sampled": sampled}, {"hidden": self._embed(chunks)} if chunks else {})
+            sampled += sample_rows(self.shard.logits(part)[0], draws[len(sampled) :][:size])
+        chunks = [*next_inputs(samplings, sampled, self._last_position)]
+        tensors = {"hidden": self._embed(chunks)} if chunks else {}
+        return Message({"sampled": sampled, "embedded": chunks}, tensors)
 
     def _embed(self, chunks: Sequence[Any]) -> Tensor:
         tokens = [torch.tensor(each) for _, each in chunks]

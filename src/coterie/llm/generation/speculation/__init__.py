@@ -1,0 +1,1 @@
+"""Speculative decoding, which drafts tokens cheaply and verifies several in one forward pass."""
