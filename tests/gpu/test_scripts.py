@@ -21,10 +21,8 @@ class GpuRuns(unchanged_runs.UnchangedRuns):
 
     def __init__(self, folder, script, **options):
         super().__init__(folder, SCRIPTS / script, **options)
-        libraries = ["transformers.trainer"]
-        unchanged_runs.FORKS.set_forkserver_preload([*unchanged_runs.PRELOADED, *libraries])
-        # These imports would start the driver. The emulated one can still start in a child if it
-        # has found no GPU, which saves each agent several seconds of imports.
+        # The server's imports would start the driver. The emulated one can still start in a child
+        # if it has found no GPU, which saves each agent several seconds of imports.
         with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
             forkserver.ensure_running()
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
-import runpy
 import shlex
 import signal
-import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -17,23 +14,10 @@ import pytest
 from safetensors.torch import load_file
 
 from coterie.runs.log.event_log import read
+from tests.support.forks import await_exit, fork, run_program
 
 SCRIPTS = Path(__file__).with_name("hf_scripts")
-FORKS = multiprocessing.get_context("forkserver")
-PRELOADED = [
-    *(__name__, "coterie.cli", "coterie.launch.agent_process", "transformers.trainer"),
-    *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
-]
 COMPARED = ("step", "eval_loss", "grad_norm", "learning_rate", "average")
-
-
-def _execute(words: list[str], log: Path) -> None:
-    with log.open("a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    sys.argv, sys.path[:0] = words, [str(SCRIPTS)]
-    run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
-    run(words[0], run_name="__main__")
 
 
 class Runs:
@@ -41,18 +25,14 @@ class Runs:
 
     def __init__(self, desk: Any) -> None:
         self.desk, self.plain, self.shared = desk, desk.folder / "plain", desk.folder / "shared"
-        FORKS.set_forkserver_preload(PRELOADED)
 
     def _fork(self, name: str, *words: object) -> Any:
-        log = self.desk.folder / f"{name}.log"
-        process = FORKS.Process(target=_execute, args=([*map(str, words)], log))
-        process.start()
-        return process
+        return fork(self.desk.folder / f"{name}.log", run_program, words, SCRIPTS)
 
     def alone(self, script: str, options: dict[str, Any]) -> None:
         process = self._fork("plain", SCRIPTS / script, self.plain, json.dumps(options))
-        process.join()
-        assert process.exitcode == 0, (self.desk.folder / "plain.log").read_text()
+        log = self.desk.folder / "plain.log"
+        assert await_exit([process], log) == [0], log.read_text()
 
     def together(
         self, script: str, options: dict[str, Any], *flags: str, num_agents=3, num_restarts=0

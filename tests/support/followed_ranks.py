@@ -1,7 +1,6 @@
 """Runs a script on two Gloo ranks within `following_training`, without agents or a coordinator."""
 
 import contextlib
-import gc
 import json
 import multiprocessing
 import os
@@ -18,9 +17,8 @@ from coterie.errors import CheckpointError
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore import catch_up, saving
 from coterie.scripts.ranks.restore.follow import following_training
-from tests.support.unchanged_runs import PATIENCE_S, PRELOADED, SCRIPTS
-
-FORKS = multiprocessing.get_context("forkserver")
+from tests.support.forks import PATIENCE_S, await_exit, fork
+from tests.support.unchanged_runs import SCRIPTS
 
 
 class RecordingLink:
@@ -67,15 +65,9 @@ class Attempt:
         self.cwd.mkdir(exist_ok=True)
         self.folder = Path(tempfile.mkdtemp(dir=self.cwd.parent))
         (self.folder / "reports").touch()
-        FORKS.set_forkserver_preload([*PRELOADED, __name__])
-        ranks = [FORKS.Process(target=self._run_rank, args=(rank, options)) for rank in (0, 1)]
-        for process in ranks:
-            process.start()
-        for process in ranks:
-            process.join(PATIENCE_S)
-            process.kill()
-        self.codes = [process.exitcode for process in ranks]
-        self.output = (self.folder / "output").read_text()
+        log = self.folder / "output"
+        self.codes = await_exit([fork(log, self._run_rank, rank, options) for rank in (0, 1)], log)
+        self.output = log.read_text()
         return self
 
     def succeed(self, **options):
@@ -96,10 +88,6 @@ class Attempt:
         return Attempt(cwd, self.script, self.newest, **settings)
 
     def _run_rank(self, rank, options):
-        gc.freeze()  # A collection would copy all the pages of the parent.
-        with (self.folder / "output").open("a") as file:
-            os.dup2(file.fileno(), 1)
-            os.dup2(file.fileno(), 2)
         store = f"file://{self.folder}/store?rank={rank}&world_size=2"
         os.environ.update(RANK=str(rank), WORLD_SIZE="2", TEST_STORE=store)
         os.chdir(self.cwd)

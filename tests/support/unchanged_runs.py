@@ -1,36 +1,18 @@
 """Runs a DDP or Lightning script with and without Coterie, in processes that share imports."""
 
-import gc
 import json
-import multiprocessing
-import os
 import re
-import runpy
 import shlex
 import signal
-import sys
 import time
 from pathlib import Path
 
 import torch
 
+from tests.support.forks import PATIENCE_S, await_exit, fork, run_program
+
 SCRIPTS = Path(__file__).with_name("unchanged_scripts")
-FORKS = multiprocessing.get_context("forkserver")
-PRELOADED = [__name__, "coterie.cli", "coterie.launch.agent_process", "torch._dynamo", "lightning"]
 THREAD = ("--threads", 1)
-PATIENCE_S = 150
-
-
-def _execute(words, log, variables, folder):
-    with log.open("a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    os.environ.update(variables)
-    gc.freeze()  # a collection would copy all the pages of the parent
-    os.chdir(log.parent)
-    sys.argv, sys.path[:0] = words, [str(folder)]
-    run = runpy.run_path if words[0].endswith(".py") else runpy.run_module
-    run(words[0], run_name="__main__")
 
 
 class UnchangedRuns:
@@ -39,22 +21,15 @@ class UnchangedRuns:
     def __init__(self, folder, script, **options):
         self.plain, self.shared = folder / "plain", folder / "shared"
         self._script = [SCRIPTS / script, json.dumps(options)]
-        FORKS.set_forkserver_preload(PRELOADED)
 
     def _fork(self, log, *words, **variables):
-        log.parent.mkdir(parents=True, exist_ok=True)
-        arguments = [*map(str, words)], log, variables, self._script[0].parent
-        process = FORKS.Process(target=_execute, args=arguments)
-        process.start()
-        return process
+        return fork(log, run_program, words, self._script[0].parent, log.parent, variables)
 
     def run_plain(self, num_ranks=0):
         ranks = [{"RANK": str(rank), "WORLD_SIZE": str(num_ranks)} for rank in range(num_ranks)]
         log = self.plain / "script.log"
-        for process in [self._fork(log, *self._script, **each) for each in ranks or [{}]]:
-            process.join(PATIENCE_S)
-            process.kill()
-            assert process.exitcode == 0, log.read_text()
+        processes = [self._fork(log, *self._script, **each) for each in ranks or [{}]]
+        assert not any(await_exit(processes, log)), log.read_text()
 
     def run_shared(self, *flags, num_agents=3, num_restarts=0):
         """Run the script on agents, and return the run's screen."""
@@ -66,8 +41,8 @@ class UnchangedRuns:
         try:
             while up.is_alive() and time.monotonic() < deadline_s:
                 up.join(0.1)
-                assert not log.exists() or " rejected " not in log.read_text(), log.read_text()
-                found = log.exists() and re.search(r"coterie (join \S+ \S+ \S+)\s", log.read_text())
+                assert " rejected " not in log.read_text(), log.read_text()
+                found = re.search(r"coterie (join \S+ \S+ \S+)\s", log.read_text())
                 num_killed = sum(each.exitcode == -signal.SIGKILL for each in processes)
                 while found and len(processes) < num_agents + min(num_restarts, num_killed):
                     name = f"agent-{len(processes)}"
@@ -79,6 +54,8 @@ class UnchangedRuns:
                         self._script[0].parent,
                     ]
                     processes.append(self._fork(log.with_stem(name), "coterie.cli", *join, *THREAD))
+            if up.is_alive():
+                await_exit([up, *processes], *self.shared.glob("*.log"), timeout_s=0)
             assert up.exitcode == 0, log.read_text()
         finally:
             for process in (up, *processes):

@@ -160,6 +160,16 @@ def float16_product(weight_OI: Tensor) -> Callable[[Tensor], Tensor] | None:
     return lambda inputs: kernel(inputs, packed)
 
 
+def int4_product(codes: Tensor, block_size: int) -> Callable[[Tensor, Tensor], Tensor]:
+    """Pack pairs of 4-bit codes for a GPU's kernel, which raises an error if it cannot take them.
+
+    The result takes the inputs, and scales and offsets with the shape (blocks, outputs, 2).
+    """
+    num_tiles = next((each for each in (8, 4) if 2 * codes.shape[1] % (16 * each) == 0), 2)
+    packed = torch._convert_weight_to_int4pack(codes, num_tiles)
+    return lambda inputs, scales: torch._weight_int4pack_mm(inputs, packed, block_size, scales)
+
+
 def replace_rendezvous(handler: Method) -> None:
     """Make a handler respond to every `init_method` of `init_process_group`."""
     handlers = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
@@ -187,7 +197,8 @@ def bind_gloo(address: str) -> None:
             options = gloo._Options()
             options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
             super().__init__(store, rank, size, options)
-            _recent_gloo_groups.append(self)
+            # A group that is still in use stays recent, however many others the script creates.
+            _recent_gloo_groups.append((self, *c10d._world.pg_map))
 
     c10d.ProcessGroupGloo = BoundGloo
 
