@@ -9,6 +9,7 @@ from typing import Any
 from coterie.errors import JobError, quoted
 
 BITSANDBYTES, FP8, MXFP4 = "bitsandbytes", "fp8", "mxfp4"
+GGUF = "gguf"  # integer matrices in the folder into which a GGUF file was converted
 CONFIG_KEY = "quantization_config"
 
 
@@ -22,7 +23,7 @@ class Quantization:
     @property
     def is_readable(self) -> bool:
         """Whether Coterie reads this format itself. Transformers loads the others."""
-        return self.method in (BITSANDBYTES, FP8, MXFP4)
+        return self.method in (BITSANDBYTES, FP8, MXFP4, GGUF)
 
     @property
     def bits(self) -> int:
@@ -66,6 +67,11 @@ def check_readable(name: str, found: Quantization | None, action: str) -> None:
 def check_bits(name: str, found: Quantization | None, bits: int | None) -> None:
     """Raise JobError if storing the weights in `bits` would round them a second time."""
     if bits is not None and bits < 16 and found:
+        if found.method == GGUF:  # Its name is only a folder of the cache.
+            raise JobError(
+                "The GGUF file is already quantized, and its weights keep their values. Remove "
+                "--bits, or choose the original model or a file in F16 or BF16."
+            )
         raise JobError(
             f"{name} is already quantized with {found.method}, and its weights keep that format. "
             "Remove --bits or `task.bits`, or choose the original model."

@@ -1,4 +1,4 @@
-"""Finds and reads the groups of tensors in which bitsandbytes, FP8 and MXFP4 store one weight."""
+"""Finds and reads the groups of tensors in which a quantized checkpoint stores one weight."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from torch import Tensor
 
 from coterie.data.pretrained.weights_files import TensorInfo
 from coterie.llm.frozen import FrozenWeight
-from coterie.llm.quantized import BITSANDBYTES, FP8, MXFP4, Quantization
+from coterie.llm.integer_matrix import IntegerMatrix
+from coterie.llm.quantized import BITSANDBYTES, FP8, GGUF, MXFP4, Quantization
 from coterie.llm.quantized_matrix import ScaledCodes, fusible, transposed
 
 Read = Callable[[str], Tensor]
@@ -44,6 +45,11 @@ PART_NAMES: dict[str, dict[str, tuple[str, ...]]] = {
         ),
     },
     MXFP4: {"codes": ("{w}_blocks",), "scales": ("{w}_scales",)},
+    GGUF: {
+        "codes": ("{w}.codes4", "{w}.codes8", "{w}.transposed4", "{w}.transposed8"),
+        "scales": ("{w}.scales",),
+        "offsets": ("{w}.offsets",),
+    },
 }
 
 
@@ -59,6 +65,10 @@ class PackedWeight:
         dtype, shape = codes = index[self.parts["codes"]]
         if self.quantization.method == MXFP4:
             return (*shape[:-3], shape[-2] * MXFP4_BLOCK, shape[-3])
+        if self.quantization.method == GGUF:
+            bits, is_transposed = self._integer_layout
+            sides = shape[-3], shape[-2] * shape[-1] * 8 // bits
+            return (*shape[:-3], *(sides[::-1] if is_transposed else sides))
         if "state" in self.parts:
             return 2 * codes.num_bytes // width, width
         has_pairs = self.quantization.method == FP8 and dtype == torch.int8
@@ -75,10 +85,25 @@ class PackedWeight:
         codes, scales = parts["codes"], parts["scales"]
         if self.quantization.method == MXFP4:
             return transposed(_blocks(codes.flatten(-2), scales, (1, MXFP4_BLOCK)))
+        if self.quantization.method == GGUF:
+            return _integers(parts, *self._integer_layout)
         if self.quantization.method == FP8:
             return _blocks(codes, scales, self.quantization.settings.get("weight_block_size"))
         matrix = _four_bits(parts) if "state" in parts else _eight_bits(parts)
         return fusible([matrix], matrix.shape)
+
+    @property
+    def _integer_layout(self) -> tuple[int, bool]:
+        """The bits of an integer matrix, and whether the weight is its transpose."""
+        name = self.parts["codes"]
+        return int(name[-1]), name[:-1].endswith(".transposed")
+
+
+def integer_tensors(name: str, matrix: IntegerMatrix, is_transposed: bool) -> dict[str, Tensor]:
+    """Return the tensors of an integer matrix under the names that a checkpoint gives them."""
+    assert matrix.zero_points is None
+    names = {"codes": f"{'transposed' if is_transposed else 'codes'}{matrix.bits}"}
+    return {f"{name}.{names.get(role, role)}": each for role, each in matrix.tensors.items()}
 
 
 def packed_weights(
@@ -89,7 +114,7 @@ def packed_weights(
         return {}
     names, found = set(names), {}
     for name in sorted(names):
-        weight = name.removesuffix("_blocks") if quantization.method == MXFP4 else name
+        weight = name.removesuffix({MXFP4: "_blocks", GGUF: ".scales"}.get(quantization.method, ""))
         module = weight.removesuffix(".weight")
         parent = module.rpartition(".")[0] if module != weight else None
         parts = {
@@ -107,6 +132,14 @@ def unpacked_names(names: Collection[str], packed: Mapping[str, PackedWeight]) -
     """Return the names that stored tensors have in floating point."""
     parts = {name for weight in packed.values() for name in weight.parts.values()}
     return [*(name for name in names if name not in parts), *packed]
+
+
+def _integers(parts: Mapping[str, Tensor], bits: int, is_transposed: bool) -> FrozenWeight:
+    outer = parts["scales"].shape[:-2]
+    stack = zip(*parts.values(), strict=True) if outer else [parts.values()]
+    matrices = [IntegerMatrix(bits, **dict(zip(parts, each, strict=True))) for each in stack]
+    weight = fusible(matrices, (*outer, *matrices[0].shape))
+    return transposed(weight) if is_transposed else weight
 
 
 def _blocks(codes: Tensor, scales: Tensor, block: Collection[int] | None) -> FrozenWeight:

@@ -18,6 +18,7 @@ from coterie.llm.frozen import FrozenWeight, freeze
 from coterie.llm.quantized import (
     BITSANDBYTES,
     FP8,
+    GGUF,
     MXFP4,
     Quantization,
     check_bits,
@@ -98,7 +99,10 @@ def stored_bits(source: ModelSource, model: Any) -> dict[Tensor, float]:
     state = model.state_dict(keep_vars=True)
     found: dict[Tensor, float] = {}
     for group in stored_groups(model, index):
-        if group.packed:
+        if group.packed and quantization.method == GGUF:  # Each matrix has its own format.
+            num_bits = 8 * sum(index[name].num_bytes for name in group.sources)
+            found[state[group.target]] = num_bits / state[group.target].numel()
+        elif group.packed:
             # Checkpoints in FP8 can hold their experts in 4 bits.
             num_bytes = sum(index[each.parts["codes"]].num_bytes for each in group.packed.values())
             tensors = [state[name] for name in group.describe(model, index)]

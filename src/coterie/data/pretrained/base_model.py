@@ -11,6 +11,7 @@ from typing import Any
 
 from coterie.config.chat_options import DATA_VERSION
 from coterie.config.language_model import MODEL_VERSION, LanguageModelSpec
+from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download_file
 from coterie.data.pretrained.received_models import read_origin, received_model
 from coterie.errors import JobError
@@ -54,6 +55,7 @@ def locate(
                 f"The run's base model is the folder {folder}, which does not exist on this "
                 "machine. Copy the model there, or correct `task.model` in the job file."
             )
+        refuse_gguf(spec.model, folder)
         return spec.model, spec.revision
     if (folder / ADAPTER_FILE).is_file():
         raise JobError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +12,9 @@ from typing import Any
 from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.errors import JobError
+
+# In tokenizer_config.json, it stops transformers from adapting a tokenizer to the architecture.
+VERBATIM_KEY = "coterie_verbatim"
 
 
 def load_config(
@@ -25,13 +29,20 @@ def load_tokenizer(
     source: str | Path, revision: str | None = None, trust_remote_code: bool = False
 ) -> Any:
     """Load the tokenizer of a model."""
-    tokenizer = _load("AutoTokenizer", source, revision, trust_remote_code)
+    loader = "PreTrainedTokenizerFast" if _is_verbatim(source) else "AutoTokenizer"
+    tokenizer = _load(loader, source, revision, trust_remote_code)
     # Without its files, transformers builds a tokenizer for which every word is unknown.
     if set(tokenizer.get_vocab()) <= {*tokenizer.all_special_tokens, "▁"}:
         raise JobError(
             f"{source} has no tokenizer files. Save the tokenizer there with save_pretrained."
         )
     return tokenizer
+
+
+def _is_verbatim(source: str | Path) -> bool:
+    with suppress(OSError, ValueError, TypeError):
+        return VERBATIM_KEY in json.loads(Path(source, "tokenizer_config.json").read_bytes())
+    return False
 
 
 def load_image_processor(source: str | Path) -> Any:

@@ -1,6 +1,6 @@
 """The cache of received models and of the layers of split models, beside the Hub's own cache.
 
-models/HASH/     the files of a model, named by the hash of their contents
+models/HASH/     the files of a received model, or of a converted GGUF file
 weights/HASH/    the tensors of a split model
 rounded/HASH/    the weights of a model in 8 or 4 bits
 tokens/HASH/     tokenized fine-tuning data

@@ -17,9 +17,10 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
 from coterie.llm.description import AUTO_CLASSES, TEXT_CLASS, model_class
-from coterie.llm.quantized import quantization_of
+from coterie.llm.quantized import GGUF, quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.skeleton import empty_model
+from coterie.llm.weight_reader import WeightFormat, load_frozen
 from coterie.machine.precision import dtype_name, pretrained_dtype
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
@@ -27,7 +28,10 @@ from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
 
 def load_pretrained(folder: Path, device: str) -> Any:
     """Load a whole model. On a GPU, the kernels of its own format run a quantized one."""
-    if device == "cpu" and (source := _compact_source(folder)):
+    source = _compact_source(folder)
+    if source and (found := quantization_of(source.config)) and found.method == GGUF:
+        return load_frozen(source, WeightFormat(16, torch.device(device))).eval()
+    if device == "cpu" and source:
         return load_quantized(source, torch.float32).eval()
     # Some embedding models still name the architecture with which they were pretrained.
     needs_head = not has_pooling(folder)

@@ -9,8 +9,11 @@ from pathlib import Path
 from coterie.config.job import Job, load_run_job
 from coterie.config.task_specs import AnySpec, SeparateSpec
 from coterie.config.user_code import called_names
+from coterie.data.pretrained.gguf_files import ask_for_file, is_gguf, model_name, repository_files
+from coterie.data.pretrained.model_cache import NAME_FILE
 from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download, is_hub_name
 from coterie.errors import JobError
+from coterie.llm.gguf.cache import converted_folder
 from coterie.runs.checkpoints.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.checkpoints.stored_weights import newest_version as newest_run_version
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
@@ -34,12 +37,19 @@ class Source:
     def find(cls, source: str | Path, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Source:
         """Find a source by path, run name or Hub name. `RUN/TASK` names one of several tasks.
 
+        A GGUF file is converted into a model folder in the cache, which then is the source.
+
         Raises:
             JobError: If there is no such source.
         """
         path = Path(source)
         if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
             return cls(path, path.stem)
+        if is_gguf(source) and (path.is_file() or not is_run(str(source), Path(runs))):
+            return cls(converted_folder(source), model_name(source))
+        has_only_gguf = any(path.glob("*.gguf")) and not any(path.glob(f"*{WEIGHTS_SUFFIX}"))
+        if has_only_gguf and not is_run(str(source), Path(runs)):
+            ask_for_file(path, (each.name for each in path.iterdir()))
         if (folder := cls(path, path.resolve().name)).is_huggingface:
             return folder
         run, _, task = str(source).rpartition("/")
@@ -56,6 +66,8 @@ class Source:
             found = cls(download(name), name.rpartition("/")[2])
         except JobError as error:
             raise JobError(f"{name!r} is neither a run folder nor a run's name. {error}") from error
+        if not any(found.path.rglob(f"*{WEIGHTS_SUFFIX}")):
+            ask_for_file(name, repository_files(name))
         if not found.is_huggingface:
             raise JobError(f"{name} has no {CONFIG_FILE}. Name a model for transformers.")
         return found
@@ -135,7 +147,8 @@ class Source:
         """Return the version that `weights` would find, without reading the weights."""
         if self.is_run:
             return newest_run_version(self.path, step, self.learner, self.task)
-        newest = max(path.stat().st_mtime for path in (self.path, *self.path.glob("*")))
+        files = (each for each in self.path.glob("*") if each.name != NAME_FILE)  # set by each use
+        newest = max(path.stat().st_mtime for path in (self.path, *files))
         return str(int(newest))
 
 

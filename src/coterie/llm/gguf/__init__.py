@@ -1,0 +1,5 @@
+"""Converts GGUF files into model folders whose weights stay quantized.
+
+The mapping of transformers is not used, because it expands the weights, and because it ignores
+what it does not know, such as Llama 3's RoPE factors. Here every tensor and setting must be used.
+"""
