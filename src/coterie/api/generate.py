@@ -53,7 +53,7 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
 
     Args:
         model: The result of `coterie.finetune`, the name or folder of a run, a model or adapter
-            folder, or a name on the Hugging Face Hub.
+            folder, a GGUF file, or a name on the Hugging Face Hub.
         prompt: A text, a list of messages with `role` and `content`, or a list of such prompts. A
             text is a user's message if the model has a chat template or `system` is given.
             Otherwise the model continues it.

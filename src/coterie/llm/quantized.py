@@ -46,6 +46,11 @@ def quantization_of(config: Mapping[str, Any]) -> Quantization | None:
     return Quantization(getattr(method, "value", method), settings)
 
 
+def is_from_gguf(config: Mapping[str, Any]) -> bool:
+    """Return whether a configuration belongs to the conversion of a quantized GGUF file."""
+    return (found := quantization_of(config)) is not None and found.method == GGUF
+
+
 def without_quantization(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration of the same model in floating point."""
     return {

@@ -12,13 +12,14 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.errors import contradiction
 from coterie.data.pretrained.loading import load_generation_config
+from coterie.data.pretrained.mapped_tensors import MappedTensors
 from coterie.data.pretrained.model_files import download
 from coterie.data.pretrained.weights import ModelSource, StoredTensors, open_weights
 from coterie.llm.description import blocks_of
 from coterie.llm.frozen import FrozenWeight, Transposed, freeze, frozen_weight
 from coterie.llm.integer_rounding import round_matrix
 from coterie.llm.model import MIN_END_BITS
-from coterie.llm.quantized import check_bits, check_readable, quantization_of
+from coterie.llm.quantized import check_bits, check_readable, is_from_gguf, quantization_of
 from coterie.llm.rounded_cache import Matrices, RoundedCache
 from coterie.llm.rounding_plan import Rounding, rounding_plan
 from coterie.llm.size import unused_tensors
@@ -88,6 +89,9 @@ def read_weights(
     tied: dict[Tensor, list[StoredGroup]] = {}
     for group in needed_groups(model, needed, weights.index):
         tied.setdefault(state[group.target], []).append(group)
+    if is_gguf := is_from_gguf(source.config):
+        packed = [name for first, *_ in tied.values() if first.packed for name in first.sources]
+        weights = MappedTensors(weights, packed)
     loaded: dict[Tensor, Tensor] = {}
     for groups in tied.values():
         read = cache(partial(_read_tied, model, weights, groups))  # Cached weights are not read.
@@ -98,7 +102,7 @@ def read_weights(
                 loaded[empty] = _integer_weight(empty, matrices, rounding, held.device)
             else:
                 own_bits = bits.get(empty)
-                if own_bits and rounds:  # What the plan omits keeps the precision of the files.
+                if own_bits and (rounds or is_gguf):  # The rest keeps the precision of the files.
                     own_bits = 32 if read()[name].element_size() > 2 else 16
                 loaded[empty] = _converted(empty, read()[name], own_bits, held.device)
     return loaded

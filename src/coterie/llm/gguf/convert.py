@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from coterie.data.pretrained.model_files import CONFIG_FILE, SINGLE_FILE
+from coterie.data.pretrained.model_files import CONFIG_FILE, INDEX_FILE
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import TensorInfo, bytes_of, file_header
 from coterie.errors import CoterieError, JobError, format_size, quoted
@@ -31,6 +31,8 @@ from coterie.llm.skeleton import empty_model
 from coterie.machine.precision import dtype_name
 
 NOTABLE_GROWTH = 1.2
+# A file that is larger than the memory cannot be mapped, and a process keeps all of them open.
+FILE_BYTES, MAX_FILES = 1 << 30, 64
 REMEDY = "Choose another file, or the original model on the Hugging Face Hub."
 OTHER_CONTENTS = {
     "adapter": "a LoRA adapter. Merge it with llama-export-lora, or use the original PEFT adapter",
@@ -73,7 +75,7 @@ class Conversion:
         weights, tokenizer = find_weights(file, model), build_tokenizer(file)
         generation = generation_settings(file, tokenizer)
         file.check_all_used()
-        index = {key: info for weight in weights for key, info in weight.index().items()}
+        index = _index(weights)
         config = json.loads(model.config.to_json_string())
         config |= {"architectures": [type(model).__name__], **_precision(index)}
         return cls(name, config, generation, tokenizer, weights, index)
@@ -113,20 +115,34 @@ class Conversion:
         """Write all files into an existing folder."""
         if shutil.disk_usage(folder).free < self.num_bytes:
             raise OSError(errno.ENOSPC, f"it needs {format_size(self.num_bytes, 'MB')}")
-        self._write_weights(partial := folder / "model.partial")
-        partial.replace(folder / SINGLE_FILE)
+        files: dict[str, str] = {}
+        for number, weights in enumerate(groups := self._by_file(), 1):
+            name = f"model-{number:05}-of-{len(groups):05}.safetensors"
+            self._write_weights(partial := folder / "model.partial", weights)
+            partial.replace(folder / name)
+            files |= dict.fromkeys(_index(weights), name)
+        listing = {"metadata": {"total_size": self.num_bytes}, "weight_map": files}
+        (folder / INDEX_FILE).write_text(json.dumps(listing), "utf-8")
         self.tokenizer.save_pretrained(folder)
         (folder / "generation_config.json").write_text(json.dumps(self.generation), "utf-8")
         (folder / CONFIG_FILE).write_text(json.dumps(self.config), "utf-8")
 
-    def _write_weights(self, path: Path) -> None:
-        header, names = file_header(self.index, {"format": "pt"})
+    def _by_file(self) -> list[list[Weight]]:
+        groups: dict[int, list[Weight]] = {}
+        start, file_bytes = 0, max(FILE_BYTES, self.num_bytes // MAX_FILES)
+        for weight in self.weights:
+            groups.setdefault(start // file_bytes, []).append(weight)
+            start += sum(info.num_bytes for info in weight.index.values())
+        return [*groups.values()]
+
+    def _write_weights(self, path: Path, weights: Sequence[Weight]) -> None:
+        header, names = file_header(_index(weights), {"format": "pt"})
         positions, end = {}, len(header)
         for name in names:
             positions[name], end = end, end + self.index[name].num_bytes
         with path.open("wb") as file:
             file.write(header)
-            for chunk in (chunk for weight in self.weights for chunk in weight.chunks()):
+            for chunk in (chunk for weight in weights for chunk in weight.chunks()):
                 for name, values in chunk.items():
                     assert values.dtype == self.index[name].dtype
                     if values.is_floating_point() and not values.abs().max().isfinite():
@@ -151,6 +167,10 @@ def _check_contents(name: str, file: Settings) -> None:
         raise UnsupportedError("an embedding or reranking model, which does not generate text")
     if file["block_count"] > len(file.tensors):
         raise UnsupportedError(f"{len(file.tensors)} tensors for {file['block_count']} blocks")
+
+
+def _index(weights: Sequence[Weight]) -> dict[str, TensorInfo]:
+    return {name: info for weight in weights for name, info in weight.index.items()}
 
 
 def _precision(index: Mapping[str, TensorInfo]) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -45,8 +46,9 @@ class Weight:
         shape[axis] = total if self.outputs is None else len(self.outputs)
         return tuple(shape)
 
+    @cached_property
     def index(self) -> dict[str, TensorInfo]:
-        """Return the types and shapes of the tensors that `chunks` fills."""
+        """The types and shapes of the tensors that `chunks` fills."""
         first = torch.arange(1)
         if not self.is_quantized:
             return {self.name: TensorInfo(self._floats(first).dtype, self.shape)}

@@ -17,7 +17,7 @@ from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
 from coterie.llm.description import AUTO_CLASSES, TEXT_CLASS, model_class
-from coterie.llm.quantized import GGUF, quantization_of
+from coterie.llm.quantized import is_from_gguf, quantization_of
 from coterie.llm.quantized_model import can_load_compactly, load_quantized
 from coterie.llm.skeleton import empty_model
 from coterie.llm.weight_reader import WeightFormat, load_frozen
@@ -29,7 +29,7 @@ from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling
 def load_pretrained(folder: Path, device: str) -> Any:
     """Load a whole model. On a GPU, the kernels of its own format run a quantized one."""
     source = _compact_source(folder)
-    if source and (found := quantization_of(source.config)) and found.method == GGUF:
+    if source and is_from_gguf(source.config):
         return load_frozen(source, WeightFormat(16, torch.device(device))).eval()
     if device == "cpu" and source:
         return load_quantized(source, torch.float32).eval()
