@@ -109,7 +109,7 @@ def test_whole_models_and_shards_hold_the_same_integers(
 ):
     """Negative bits stand for a transposed matrix."""
     source, plain = saved(family, tmp_path / "model", **FAMILIES[family])
-    monkeypatch.setattr("coterie.llm.frozen._QuantizedMatrix", None)
+    monkeypatch.setattr("coterie.llm.frozen.BitsAndBytesMatrix", None)
     model = load(tmp_path / "model", bits)
     for part, wanted in expected.items():
         weight = next(each for name, each in model.named_parameters() if part in f"{name} ")

@@ -215,5 +215,12 @@ def test_a_float16_matrix_is_applied_in_float32():
         assert product(inputs).tolist() == [[[2.0**21 + 1, 0.5 + 2.0**-21]]]
 
 
+def test_the_4_bit_kernel_of_gpus_takes_these_arguments():
+    with torch._subclasses.FakeTensorMode(), torch.device("meta"):
+        product = internals.int4_product(torch.empty(16, 96, dtype=torch.uint8), 64)
+        inputs, scales = torch.empty(5, 192).bfloat16(), torch.empty(3, 16, 2).bfloat16()
+        assert product(inputs, scales).shape == (5, 16)
+
+
 def test_result_dtypes_show_half_precision() -> None:
     assert result_dtypes(torch.ones(1, requires_grad=True).half().grad_fn) == [torch.float16]

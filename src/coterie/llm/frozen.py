@@ -64,7 +64,7 @@ class _Matrix:
             yield _scratch.buffer.view(dtype)[: rows.numel()].view_as(rows).copy_(rows)
 
 
-class _QuantizedMatrix:
+class BitsAndBytesMatrix:
     """A matrix in the 8-bit format of bitsandbytes, or in its NF4 format."""
 
     def __init__(self, values: Tensor, bits: int, device: torch.device) -> None:
@@ -85,14 +85,22 @@ class _QuantizedMatrix:
         ]
         self.nbytes = sum(codes.nbytes + state.absmax.nbytes for codes, state in self._slices)
 
-    def to(self, device: torch.device) -> _QuantizedMatrix:
+    def to(self, device: torch.device) -> BitsAndBytesMatrix:
+        """Return the same values on a device."""
         moved = copy.copy(self)
         moved._slices = [(codes.to(device), copy.copy(state)) for codes, state in self._slices]
         for _, state in moved._slices:
             state.to(device)
         return moved
 
+    def nf4_parts(self) -> list[tuple[Tensor, Tensor]]:
+        """Return the codes and scales of groups of rows, if each row has whole blocks of NF4."""
+        if self._width % QUANTIZATION_BLOCK or self._slices[0][1].quant_type != "nf4":
+            return []
+        return [(codes.view(-1, self._width // 2), state.absmax) for codes, state in self._slices]
+
     def rows(self, numbers: Tensor) -> Tensor:
+        """Return the values of the rows with these numbers in float32."""
         values = numbers.new_empty((len(numbers), self._width), dtype=torch.float32)
         slice_numbers = numbers // self._slice_length
         for index in set(slice_numbers.tolist()):
@@ -102,6 +110,7 @@ class _QuantizedMatrix:
         return values
 
     def slices(self, dtype: torch.dtype) -> Iterator[Tensor]:
+        """Yield consecutive groups of rows."""
         for codes, state in self._slices:
             expanding = copy.copy(state)
             expanding.dtype = dtype if dtype.itemsize == 2 else torch.float32
@@ -197,7 +206,7 @@ def freeze(values: Tensor, bits: int, dtype: torch.dtype, device: torch.device) 
         return nn.Parameter(values.to(device, dtype), requires_grad=False)
     stored_dtype = dtype if is_exact else values.dtype if values.itemsize == 2 else torch.bfloat16
     matrices: list[StoredMatrix] = [
-        _QuantizedMatrix(each, bits, device)
+        BitsAndBytesMatrix(each, bits, device)
         if bits < 16
         else _Matrix(each.to(device, stored_dtype))
         for each in (values if is_stack else [values])
@@ -280,7 +289,7 @@ class _Product(torch.autograd.Function):
         outputs = inputs.new_empty(*inputs.shape[:-1], width)
         flat_in, flat_out = inputs.reshape(-1, inputs.shape[-1]), outputs.view(-1, width)
         start = 0
-        for rows in matrix.slices(inputs.dtype):
+        for rows in matrix.slices(inputs.dtype) if len(flat_in) else ():
             own = slice(start, start + len(rows))
             if transposes:
                 torch.mm(flat_in, rows.T, out=flat_out[:, own])

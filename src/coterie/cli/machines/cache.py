@@ -1,4 +1,4 @@
-"""The `cache` command, which lists and deletes received models and tokenized data."""
+"""The `cache` command, which lists and deletes received or converted models and tokenized data."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ app = typer.Typer(cls=Group, invoke_without_command=True)
 
 @app.callback()
 def list_cache(context: typer.Context, as_json: AsJson = False) -> None:
-    """List or clear received models and tokenized data."""
+    """List or clear received or converted models and tokenized data."""
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output:

@@ -32,6 +32,7 @@ from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.speculation.speculator import Speculator
 from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
+from coterie.llm.gpu_kernels import use_gpu_kernels
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 
@@ -78,6 +79,7 @@ class Engine(BaseEngine):
         config = model.config.get_text_config()
         limits = Limits(model_context_tokens(config), config.vocab_size, tuple(tokenizers))
         can_share = len(tokenizers) > 1 and adapts_only_dense_layers(model, blocks_of(model))
+        use_gpu_kernels(model)
         with selecting(limits.adapters[0]):
             self._runner, self.path, self.slow_path = whole_model_runner(module, limits)
         self.shares_passes = (

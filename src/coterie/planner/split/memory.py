@@ -9,6 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from coterie.llm.step_memory import (
+    GPU_SLICE_VALUES,
     SAFETY_FACTOR,
     WEIGHT_BYTES,
     Matrix,
@@ -46,7 +47,7 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
         values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
         if is_rounded(work):
-            return _rounded_stage_bytes(shards, mode.bits, values_SS)
+            return _rounded_stage_bytes(shards, mode, values_SS)
         held_SS += 0.0 if mode.gpu_bits else _padding_bytes(shards, mode.bits)
     running_SS = held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
     return np.asarray(np.maximum(running_SS, _loading_bytes(shards, mode.bits)))
@@ -65,10 +66,13 @@ def integer_bytes(shards: Shards, bits: int) -> Matrix:
     return shards.summed(blocks) + shards.has_ends * ends_bytes
 
 
-def _rounded_stage_bytes(shards: Shards, bits: int, values_SS: Matrix) -> Matrix:
+def _rounded_stage_bytes(shards: Shards, mode: StageMode, values_SS: Matrix) -> Matrix:
     """The largest matrix exists twice while it is rounded or packed, before any cache does."""
-    copy_SS = shards.largest_tensor * INTEGER_BYTES[8 if shards.has_ends else bits]
-    held_SS = integer_bytes(shards, bits) + VALUE_BYTES * shards.total("adapter_params")
+    copy_SS = shards.largest_tensor * INTEGER_BYTES[8 if shards.has_ends else mode.bits]
+    held_SS = integer_bytes(shards, mode.bits) + VALUE_BYTES * shards.total("adapter_params")
+    if mode.gpu_bits:  # Tied embeddings stay beside the packed head, and slices may be expanded.
+        slices_SS = 2 * np.minimum(shards.largest_tensor, GPU_SLICE_VALUES)
+        return np.asarray(RUNTIME_BYTES + held_SS + copy_SS + VALUE_BYTES * (values_SS + slices_SS))
     running_SS = held_SS + np.maximum(VALUE_BYTES * values_SS, copy_SS)
     rounding_SS = copy_SS + shards.largest_tensor * shards.size.stored_bits / 8
     return np.asarray(RUNTIME_BYTES + KERNEL_BYTES + np.maximum(running_SS, rounding_SS))

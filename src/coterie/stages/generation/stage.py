@@ -23,6 +23,7 @@ from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
+from coterie.llm.gpu_kernels import use_gpu_kernels
 from coterie.llm.weight_reader import generation_dtype
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import release_mapped_pages
@@ -116,6 +117,7 @@ class GenerationStage:
         """Optimize the shard, and describe its caches and any reason why it is slow."""
         self._set_adapter()
         self._delete_adapter_file()
+        use_gpu_kernels(self.shard.model)
         choice = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
         self.runner, self._is_packed = choice.runner, choice.path == "packed"
         release_freed_memory()
