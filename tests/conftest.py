@@ -30,6 +30,9 @@ from tests.support.emulated_cuda import python_path
 from tests.support.patience import CHECK_S, Patience
 
 os.environ["OMP_NUM_THREADS"] = "1"  # before torch is loaded: tests run beside one another
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+# Most tests compare exact values. Those in test_cpu_kernels.py let kernels round activations.
+os.environ.setdefault("COTERIE_KERNEL", "portable")
 os.environ["COTERIE_MEASUREMENTS"] = "off"  # Tests neither read nor write the user's cache.
 os.environ["HF_ASSETS_CACHE"] = tempfile.mkdtemp(prefix="coterie-cache-")
 atexit.register(shutil.rmtree, os.environ["HF_ASSETS_CACHE"], ignore_errors=True)

@@ -1,13 +1,20 @@
-"""Rounds a matrix to 8-bit or 4-bit integers, without calibration data."""
+"""Rounds a matrix to 8-bit or 4-bit integers, without calibration data.
+
+Shape suffixes: O rows, I columns, B blocks, and K values of a block.
+"""
 
 from __future__ import annotations
 
+import torch
 from torch import Tensor
 
 from coterie.llm.integer_matrix import IntegerMatrix, pack_codes
 
-ROUNDING_VERSION = 0  # Cached weights of another version are converted again.
+ROUNDING_VERSION = 1  # Cached weights of another version are converted again.
 BLOCK_SIZES = {4: (64, 32, 16), 8: (128, 64, 32, 16)}  # in the order of preference
+NUM_STEPS = (14.5, 15.0, 15.5, 16.0, 16.5)  # in a block's range; more than 15 clip its ends
+SLICE_VALUES = 1 << 18  # fit into a CPU's cache
+MIN_SCALE = 1e-30
 
 
 def block_size(num_columns: int, bits: int) -> int | None:
@@ -16,9 +23,38 @@ def block_size(num_columns: int, bits: int) -> int | None:
 
 
 def round_matrix(weight_OI: Tensor, bits: int) -> IntegerMatrix:
-    """Round a matrix that has a `block_size`. Each row is rounded independently of the others."""
-    size, middle = block_size(weight_OI.shape[1], bits), 2 ** (bits - 1)
+    """Round a matrix that has a `block_size`. Each block is rounded independently of the others."""
+    size = block_size(weight_OI.shape[1], bits)
     assert size is not None
-    values = weight_OI.float().reshape(len(weight_OI), -1, size)
-    scales = (values.abs().amax(2) / (middle - 1)).clamp(min=1e-30)
-    return IntegerMatrix(bits, pack_codes((values / scales[..., None]).round() + middle, bits), scales)
+    blocks, length = weight_OI.detach().reshape(-1, size), SLICE_VALUES // size
+    codes = blocks.new_empty(len(blocks), size * bits // 8, dtype=torch.uint8)
+    scales = blocks.new_empty(len(blocks), 1, dtype=torch.float32)
+    zero_points = codes.new_full(scales.shape, 2 ** (bits - 1))
+    for own in (slice(start, start + length) for start in range(0, len(blocks), length)):
+        values_BK = blocks[own].float()
+        if bits == 4:
+            scales_B1, zero_points[own] = _best_grid(values_BK)
+        else:
+            scales_B1 = values_BK.abs().amax(1, keepdim=True) / 127
+        scales[own] = scales_B1.clamp(min=MIN_SCALE).bfloat16()  # GPU kernels hold them exactly.
+        rounded_BK = values_BK.div(scales[own]).round_().add_(zero_points[own].float())
+        codes[own] = pack_codes(rounded_BK.clamp_(0, 2**bits - 1), bits)
+    shape = len(weight_OI), weight_OI.shape[1] // size
+    own_points = zero_points.view(shape) if bits == 4 else None
+    return IntegerMatrix(bits, codes.view(*shape, -1), scales.view(shape), own_points)
+
+
+def _best_grid(values_BK: Tensor) -> tuple[Tensor, Tensor]:
+    """Try a few grids of 16 points, and return the scale and zero point with the least error."""
+    low, high = values_BK.amin(1, True).clamp_(max=0), values_BK.amax(1, True).clamp_(min=0)
+    trials = []
+    for num_steps in NUM_STEPS:
+        step = ((high - low) / num_steps).clamp_(min=MIN_SCALE)
+        zero = (7.5 - (high + low) / (2 * step)).round_().clamp_(0, 15)
+        grid_BK = values_BK.mul(1 / step).round_().add_(zero).clamp_(0, 15).sub_(zero)
+        overlap = (grid_BK * values_BK).sum(1, True)
+        scale = overlap / grid_BK.square_().sum(1, True).clamp_(min=1)  # by least squares
+        trials.append((scale * overlap, scale, zero))
+    explained, scales, zeros = (torch.cat(each, 1) for each in zip(*trials, strict=True))
+    best = explained.argmax(1, keepdim=True)
+    return scales.gather(1, best), zeros.gather(1, best)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import tempfile
 import threading
 import weakref
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
 from torch import Tensor
+
+ALIGNMENT_BYTES = 64
 
 _mappings: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
 _lock = threading.Lock()
@@ -24,6 +28,29 @@ def map_file(path: Path, num_bytes: int) -> Tensor:
     with _lock:
         _mappings.add(content.untyped_storage())
     return content
+
+
+def file_backed(tensors: Sequence[Tensor], folder: Path) -> Sequence[Tensor]:
+    """Return tensors as views of a mapped temporary file, or unchanged if none can be written."""
+    with _lock:
+        if all(each.untyped_storage() in _mappings for each in tensors):
+            return tensors
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=folder) as file:
+            starts = []
+            for each in tensors:
+                starts.append(file.tell())
+                file.write(each.contiguous().view(-1).view(torch.uint8).numpy().data)
+                file.write(bytes(-file.tell() % ALIGNMENT_BYTES))
+            file.flush()
+            content = map_file(Path(file.name), file.tell())
+    except (OSError, RuntimeError):
+        return tensors
+    return [
+        content[start : start + each.nbytes].view(each.dtype).view(each.shape)
+        for start, each in zip(starts, tensors, strict=True)
+    ]
 
 
 def release_mapped_pages() -> None:

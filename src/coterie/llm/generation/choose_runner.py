@@ -22,10 +22,13 @@ from coterie.llm.cache_size import (
     window_of,
 )
 from coterie.llm.generation.cache_layout import CacheLayout
+from coterie.llm.generation.cpu_kernels import integer_blocks, kernel_names
+from coterie.llm.generation.integer_block import MIN_QUERIES
 from coterie.llm.generation.lockstep import Lockstep
 from coterie.llm.generation.lockstep_runner import LockstepRunner
+from coterie.llm.generation.packed_runner import PackedRunner
 from coterie.llm.generation.recurrent import forgetful_modules, keeps_state_in_modules
-from coterie.llm.generation.runner import ModelPart, Runner, example_pass
+from coterie.llm.generation.runner import ModelPart, Runner, all_modules, example_pass
 from coterie.llm.generation.scheduler import Allocate, Batch, Change, Chunk, Snapshots
 from coterie.llm.generation.sequence_caches import rewind_tokens
 from coterie.llm.generation.standard_attention import (
@@ -34,6 +37,7 @@ from coterie.llm.generation.standard_attention import (
     standard_attention,
 )
 from coterie.llm.generation.tokenwise import find_tokenwise
+from coterie.llm.kernels.product import INT8
 
 PROMPT_TOKENS, NEW_TOKENS = 9, 3  # of the check
 FLOAT32_TOLERANCE, HALF_TOLERANCE = 2e-4, 0.05  # as fractions of the range of the outputs
@@ -93,7 +97,8 @@ def example_length(part: ModelPart) -> int:
 def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) -> Choice | None:
     """Return the first choice whose runner reproduces the example."""
     expected = example.expected_NW.float()
-    tolerance = FLOAT32_TOLERANCE if part.dtype.itemsize >= 4 else HALF_TOLERANCE
+    is_precise = part.dtype.itemsize >= 4 and INT8 not in kernel_names(part)
+    tolerance = FLOAT32_TOLERANCE if is_precise else HALF_TOLERANCE
     is_finite = expected.isfinite()  # Some models forbid tokens with a logit of minus infinity.
     if expected.isnan().any() or not is_finite.any():
         return None
@@ -109,6 +114,21 @@ def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) ->
         finally:
             choice.runner.clear()
     return None
+
+
+def packed_choices(
+    part: ModelPart,
+    layers: dict[int, Attention] | None,
+    release_memory: Callable[[], None] | None = None,
+) -> Iterator[Choice]:
+    """Yield the packed runner, if the attention is standard and compiled blocks agree with it."""
+    blocks, longest = integer_blocks(all_modules(part)), part.context_tokens
+    if layers is not None and all(
+        min(each.window or longest, longest) == (layers[each.layer].window or longest)
+        for each in blocks
+    ):
+        num_padding = MIN_QUERIES - 1 if blocks else 0
+        yield Choice(PackedRunner(part, layers, release_memory, num_padding), "packed")
 
 
 def lockstep_choices(part: ModelPart) -> Iterator[Choice]:

@@ -19,6 +19,10 @@ from coterie.llm.generation.packed_runner import PackedBatch
 
 # `FusedBlock` repeats the arithmetic of these classes. All other blocks run their own code.
 BLOCKS = ("LlamaDecoderLayer", "MistralDecoderLayer", "Qwen2DecoderLayer", "Qwen3DecoderLayer")
+PROJECTIONS = (
+    *(f"self_attn.{name}_proj" for name in "qkvo"),
+    *(f"mlp.{name}_proj" for name in ("gate", "up", "down")),
+)
 
 
 def fuse_blocks(blocks: Iterable[nn.Module]) -> None:
@@ -74,9 +78,9 @@ class FusedBlock:
         rotated = heads.narrow(2, 0, self._num_rotated)
         if self._head_norm is not None:
             rotated.copy_(self._head_norm(rotated))
-        if batch.rotation is None:
-            batch.rotation = _rotation(*angles)
-        cos, signed_sin = batch.rotation
+        if "rotation" not in batch.shared:
+            batch.shared["rotation"] = _rotation(*angles)
+        cos, signed_sin = batch.shared["rotation"]
         halves = rotated.view(num_tokens, -1, 2, self._head_size // 2)
         swapped = halves.flip(2)
         halves.mul_(cos).addcmul_(swapped, signed_sin)
@@ -110,22 +114,23 @@ class _Columns(nn.Module):
         return outputs[..., self._columns].contiguous()
 
 
-def can_fuse(block: Any) -> bool:
-    """Check whether a module is a block with the standard structure."""
-    if type(block).__name__ not in BLOCKS:
+def is_standard_block(block: Any) -> bool:
+    """Check whether a module is a block with the standard structure, whatever its weights are."""
+    if type(block).__name__ not in BLOCKS or getattr(block, "mlp", None) is None:
         return False
-    attention, mlp = block.self_attn, block.mlp
-    if {type(attention).__module__, type(mlp).__module__} != {type(block).__module__}:
+    if {type(block.self_attn).__module__, type(block.mlp).__module__} != {type(block).__module__}:
         return False
-    qkv = [linear_weights(each) for each in (attention.q_proj, attention.k_proj, attention.v_proj)]
-    others = map(linear_weights, (attention.o_proj, mlp.gate_proj, mlp.up_proj, mlp.down_proj))
     norms = [part for name, part in block.named_modules() if name.endswith("norm")]
-    return (
-        attention.config.hidden_act == "silu"
-        and all(each is not None for each in qkv)
-        and all(each is not None and each.bias_O is None for each in others)
-        and all(type(norm).__name__.endswith("RMSNorm") for norm in norms)
-    )
+    is_silu = block.self_attn.config.hidden_act == "silu"
+    return is_silu and all(type(norm).__name__.endswith("RMSNorm") for norm in norms)
+
+
+def can_fuse(block: Any) -> bool:
+    """Check whether a module is a standard block with weights in floating point."""
+    if not is_standard_block(block):
+        return False
+    layers = [linear_weights(block.get_submodule(name)) for name in PROJECTIONS]
+    return all(layers[:3]) and all(each and each.bias_O is None for each in layers[3:])
 
 
 def _join(parent: nn.Module, *names: str) -> FastLinear:

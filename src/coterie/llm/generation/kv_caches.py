@@ -24,7 +24,10 @@ class Held(NamedTuple):
 
 
 class KvCaches:
-    """The cache of each sequence for layers of one shape. `like` has no room for any token."""
+    """The cache of each sequence for layers of one shape.
+
+    `like` has room only for the padding that attention may write after a sequence's last token.
+    """
 
     def __init__(self, layers: Sequence[int], like: Tensor, window: int | None) -> None:
         self.layers, self.window, self._like = layers, window, like
@@ -53,7 +56,7 @@ class KvCaches:
         """Return the cache of a chunk's sequence, after moving its window on if necessary."""
         held, size = self._held[chunk.id], len(chunk.tokens)
         if self.window is not None:
-            room, slack = held.tensor.shape[-2], max(size, SLACK_TOKENS)
+            room, slack = held.tensor.shape[-2] - self._like.shape[-2], max(size, SLACK_TOKENS)
             if chunk.start + size > held.first + room or room > self.window + slack:
                 held = self._held[chunk.id] = self._copy(held, chunk.start, None, slack)
         return held
@@ -68,7 +71,8 @@ class KvCaches:
         return 0 if self.window is None else max(0, position + 1 - self.window)
 
     def _empty(self, room: int) -> Tensor:
-        *leading, num_heads, _, head_size = self._like.shape
+        *leading, num_heads, num_padding, head_size = self._like.shape
+        room += num_padding
         if self._like.is_cpu:
             return self._like.new_empty((*leading, num_heads, room, head_size))
         # A GPU copies many sequences with one kernel only if their tokens are contiguous.

@@ -100,7 +100,7 @@ def linear_weights(layer: Any) -> LinearWeights | None:
     """Return the tensors of a linear layer or a plain LoRA layer, or None for any other module."""
     from transformers.pytorch_utils import Conv1D
 
-    if _is_peft(layer):
+    if is_peft(layer):
         return _lora_weights(layer)
     if isinstance(layer, AdaptedLinear):
         base = linear_weights(layer.base_layer)
@@ -174,7 +174,7 @@ def _linear_names(module: nn.Module, prefix: str = "") -> Iterator[str]:
     for name, child in module.named_children():
         if linear_weights(child) is not None:
             yield prefix + name
-        elif not _is_peft(child):  # Other PEFT layers read the weights of the layer they wrap.
+        elif not is_peft(child):  # Other PEFT layers read the weights of the layer they wrap.
             yield from _linear_names(child, f"{prefix}{name}.")
 
 
@@ -223,7 +223,8 @@ def _float32_product(weight_OI: Tensor) -> Product:
     return product
 
 
-def _is_peft(layer: nn.Module) -> bool:
+def is_peft(layer: nn.Module) -> bool:
+    """Check whether a layer belongs to PEFT, without importing it."""
     return type(layer).__module__.startswith("peft.")
 
 

@@ -6,6 +6,7 @@ enough to replace the attention function by one that attends within each sequenc
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ class PackedRunner:
         layers: The attention of each of its layers, by the layer's index.
         release_memory: If it is given, each layer gets a tensor of its own, and this function is
             called after each has changed. Growing a cache then needs little additional memory.
+        num_padding: The tokens that attention may write after the last one of a sequence.
     """
 
     def __init__(
@@ -39,6 +41,7 @@ class PackedRunner:
         part: ModelPart,
         layers: Mapping[int, Attention],
         release_memory: Callable[[], None] | None = None,
+        num_padding: int = 0,
     ) -> None:
         self._part, self._release_memory = part, release_memory
         set_attention(part.model, ATTENTION, _attention)
@@ -48,7 +51,9 @@ class PackedRunner:
         groups: dict[object, list[int]] = {}
         for index, layer in layers.items():
             groups.setdefault(index if release_memory else layer, []).append(index)
-        self._caches = [_caches(part, each, layers[each[0]]) for each in groups.values()]
+        self._caches = [
+            _caches(part, each, layers[each[0]], num_padding) for each in groups.values()
+        ]
         windows = (layer.window - 1 for layer in layers.values() if layer.window)
         sizes = tuple(map(_cache_size, layers.values()))
         self.layout = CacheLayout(
@@ -76,8 +81,8 @@ class PackedRunner:
             caches.clear()
 
 
-def _caches(part: ModelPart, indices: list[int], layer: Attention) -> KvCaches:
-    shape = (len(indices), 1, 2 * layer.num_heads, 0, layer.head_size)
+def _caches(part: ModelPart, indices: list[int], layer: Attention, num_padding: int) -> KvCaches:
+    shape = (len(indices), 1, 2 * layer.num_heads, num_padding, layer.head_size)
     return KvCaches(indices, torch.empty(shape, dtype=part.dtype, device=part.device), layer.window)
 
 
@@ -98,7 +103,16 @@ class PackedBatch:
             self._layers.update((layer, (row, cached)) for row, layer in enumerate(each.layers))
         self._sizes = [len(chunk.tokens) for chunk in chunks]
         self.num_tokens = sum(self._sizes)
-        self.rotation: tuple[Tensor, Tensor] | None = None  # shared by the fused blocks
+        self.shared: dict[object, Any] = {}  # what fused blocks compute once for all of them
+
+    def spans(self, layer: int) -> list[tuple[int, int]]:
+        """Return the numbers of each chunk's earlier tokens in a layer's cache, and of its own."""
+        return [chunk.span for chunk in self._layers[layer][1]]
+
+    def caches(self, layer: int) -> list[Sequence[Tensor]]:
+        """Return each chunk's whole tensors of keys and values, for a block that attends itself."""
+        row, chunks = self._layers[layer]
+        return [chunk.whole[2 * row : 2 * row + 2] for chunk in chunks]
 
     def attend(self, layer: int, query: Tensor, new: Tensor, scale: float | None) -> Tensor:
         """Cache the new keys and values, and return an output of (1, tokens, heads, head size).
@@ -123,15 +137,27 @@ class _CachedChunk:
     def __init__(self, chunk: Chunk, caches: KvCaches) -> None:
         held, self._size = caches.room_for(chunk), len(chunk.tokens)
         end = chunk.start + self._size
-        self._new = held.between(chunk.start, end).unbind()
-        keys, values = held.between(caches.first_visible(chunk.start), end).chunk(2, dim=2)
-        self._keys, self._values = keys.unbind(), values.unbind()
+        self._held, self.span = held, (chunk.start - held.first, self._size)
+        self._visible = caches.first_visible(chunk.start), end
         self._window = caches.window or end
         self._hidden: Tensor | None = None
 
+    @functools.cached_property
+    def whole(self) -> Sequence[Tensor]:
+        """The keys and then the values of each layer, with all of their unused room."""
+        tensor = self._held.tensor
+        return tensor.view(2 * len(tensor), 1, -1, *tensor.shape[3:]).unbind()
+
+    @functools.cached_property
+    def _views(self) -> list[tuple[Tensor, ...]]:
+        """The room for the chunk, the visible keys and the visible values of each layer."""
+        visible = self._held.between(*self._visible)
+        parts = visible[..., -self._size :, :], *visible.chunk(2, dim=2)
+        return [*zip(*(each.unbind() for each in parts), strict=True)]
+
     def attend(self, row: int, query: Tensor, new: Tensor, scale: float | None) -> Tensor:
-        self._new[row].copy_(new)
-        keys, values = self._keys[row], self._values[row]
+        room, keys, values = self._views[row]
+        room.copy_(new)
         if self._size == 1:
             # Heads that share their keys act as several queries, so the keys are read only once.
             _, num_heads, _, head_size = query.shape

@@ -21,15 +21,17 @@ from coterie.llm.generation.choose_runner import (
     first_exact,
     lockstep_choices,
     packable_attention,
+    packed_choices,
 )
+from coterie.llm.generation.cpu_kernels import use_cpu_kernels
 from coterie.llm.generation.fused_block import fuse_blocks
 from coterie.llm.generation.linear import can_pack, replace_linear_layers, replaceable_layers
-from coterie.llm.generation.packed_runner import PackedRunner
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
 from coterie.machine.host_copies import to_device
+from coterie.machine.mapped_files import release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
@@ -162,6 +164,8 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     """
     part = WholeModel(module.eval(), limits.context_tokens)
     is_tokenwise = _has_tokenwise_adapters(module)
+    if part.device.type == "cpu":
+        use_cpu_kernels(part.model, lambda block, forward: setattr(block, "forward", forward))
     watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
     layers = replaceable_layers(part.model, watch) if is_tokenwise else []
     with torch.inference_mode():
@@ -171,6 +175,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     with torch.inference_mode():
         example = _example(module, example_length(part), limits)
         if choice := first_exact(part, _choices(module, part, attention), example):
+            release_mapped_pages()
             return choice
     raise UnsupportedModel(
         f"Coterie cannot reproduce the logits that {type(part.model).__name__} generates from. Use "
@@ -181,8 +186,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
 def _choices(
     module: Any, part: WholeModel, attention: dict[int, Attention] | None
 ) -> Iterator[Choice]:
-    if attention is not None:
-        yield Choice(PackedRunner(part, attention), "packed")
+    yield from packed_choices(part, attention)
     if is_tokenwise := _has_tokenwise_adapters(module):
         yield from lockstep_choices(part)
     reason = NO_CACHE if is_tokenwise else WHOLE_ADAPTER

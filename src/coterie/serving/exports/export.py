@@ -23,6 +23,7 @@ from torch.export import Dim, ExportedProgram
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.onnx_runtime import import_onnxruntime
 from coterie.machine.torch_modules import device_of
 from coterie.runs.signature import Signature
 from coterie.serving.inputs.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
@@ -188,8 +189,7 @@ def _write_program(program: ExportedProgram, path: Path) -> Predict:
 def _write_onnx(program: ExportedProgram, model: TorchModel, path: Path) -> Predict:
     for package in ("onnxscript", "onnxruntime"):
         require_package(package, "--to onnx")
-    import onnxruntime
-
+    onnxruntime = import_onnxruntime()
     names = [each.name for each in model.signature.inputs]
     try:
         with _quiet("torch.onnx"):

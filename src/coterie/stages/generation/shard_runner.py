@@ -21,7 +21,9 @@ from coterie.llm.generation.choose_runner import (
     first_exact,
     lockstep_choices,
     packable_attention,
+    packed_choices,
 )
+from coterie.llm.generation.cpu_kernels import integer_blocks, use_cpu_kernels
 from coterie.llm.generation.fused_block import FusedBlock, can_fuse
 from coterie.llm.generation.linear import (
     SLICE_VALUES,
@@ -31,7 +33,6 @@ from coterie.llm.generation.linear import (
     replace_linear_layers,
     replaceable_layers,
 )
-from coterie.llm.generation.packed_runner import PackedRunner
 from coterie.llm.generation.runner import example_pass, positions_of
 from coterie.llm.generation.scheduler import Chunk
 from coterie.llm.generation.standard_attention import Attention
@@ -53,7 +54,7 @@ class ShardBlocks:
         self.modules: Sequence[nn.Module] = shard.blocks
         self.device, self.dtype = shard.device, shard.dtype
         self.context_tokens = model_context_tokens(model.config.get_text_config())
-        self.fused: list[FusedBlock] = []
+        self.fused: list[Callable[..., Tensor]] = []
         self._shard, self._text_model = shard, text_model(self.model)
 
     def forward(
@@ -94,6 +95,10 @@ def choose_shard_runner(
 ) -> Choice:
     """Optimize a shard in place, and return the fastest runner that reproduces its outputs."""
     part = ShardBlocks(shard)
+    if shard.device.type == "cpu":
+        use_cpu_kernels(part.model, shard.set_forward)
+    if len(compiled := integer_blocks(part.modules)) == len(part.modules):
+        part.fused += compiled
     example, attention = _example(part), packable_attention(part)
     if shard.device.type == "cpu" and can_pack():
         _pack_blocks(part, spare_bytes, fuses=attention is not None)
@@ -108,8 +113,7 @@ def choose_shard_runner(
 
 
 def _choices(part: ShardBlocks, attention: dict[int, Attention] | None) -> Iterator[Choice]:
-    if attention is not None:
-        yield Choice(PackedRunner(part, attention, release_freed_memory), "packed")
+    yield from packed_choices(part, attention, release_freed_memory)
     yield from lockstep_choices(part)
 
 

@@ -1,0 +1,1 @@
+"""Multiplies integer matrices on the CPU with the kernels of ONNX Runtime."""
