@@ -72,6 +72,7 @@ class ModelSize:
     # Pairs of a valid cut and the values per token that cross it. A cut is the number of blocks
     # before it. Without any, the hidden state alone crosses after each block.
     cut_values: tuple[tuple[int, int], ...] = ()
+    has_integers: bool = False  # whether the files hold integers that kernels multiply directly
 
     @property
     def params(self) -> int:

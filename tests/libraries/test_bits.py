@@ -25,9 +25,11 @@ from coterie.llm.integer_rounding import round_matrix
 from coterie.llm.size import model_size
 from coterie.machine.mapped_files import release_mapped_pages
 from coterie.serving.loading.load import load_trained
+from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
 from coterie.serving.models.model import served_models
 from coterie.serving.stages.generation_weights import GenerationWeights, base_source
+from tests.libraries import families
 from tests.libraries.test_several_adapters import (
     TEMPLATE,
     TEXT,
@@ -36,6 +38,7 @@ from tests.libraries.test_several_adapters import (
     save_tokenizer,
 )
 from tests.libraries.test_shards import TOKENS, built, saved
+from tests.libraries.test_split_families import whole_model
 
 WIDE = {"hidden_size": 64, "intermediate_size": 96, "vocab_size": 96, "head_dim": 32}
 EXPERTS = {"num_local_experts": 32, "num_experts_per_tok": 2, "num_key_value_heads": 1}
@@ -143,6 +146,18 @@ def test_runs_and_adapters_keep_what_they_have_learned(base, kind, bits):
     assert any(map(integers, model.parameters())) == (bits < 16)
     plain = give_rounded_values(load(folder, None).float(), model)
     torch.testing.assert_close(logits(model), logits(plain), atol=1e-4, rtol=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", families.FAMILIES)
+def test_each_family_generates_in_4_bits(name, tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.llm.rounding_plan.MIN_SIDE", 16)
+    folder = families.save_family(name, tmp_path / "model", torch.float32)
+    model = load(folder)
+    assert any(map(integers, model.parameters()))
+    plain = give_rounded_values(whole_model(name, folder), model)
+    torch.testing.assert_close(logits(model), logits(plain), atol=1e-4, rtol=1e-4)
+    assert load_engine(folder, device="cpu", bits=4).path != "uncached"
 
 
 def test_a_run_that_was_trained_in_4_bits_keeps_its_values(base, roundings, capsys):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +27,12 @@ from coterie.llm.quantized import (
     check_trainable,
     quantization_of,
 )
+from coterie.llm.rounding_plan import BLOCK_BYTES
 from coterie.llm.skeleton import compute_buffers, empty_model, replace_tensors
 from coterie.llm.stored_layout import check_stored, stored_groups
 
 SCALE_BITS = 0.5  # for each value in 4 bits; the scales of values in 8 bits are negligible
+HELD_BYTES = {"codes": 1, "scales": BLOCK_BYTES, "offsets": 4}  # by a kernel, per stored number
 
 
 def check_base(spec: LanguageModelSpec, root: str | Path, is_resumed: bool = False) -> None:
@@ -100,7 +103,8 @@ def stored_bits(source: ModelSource, model: Any) -> dict[Tensor, float]:
     found: dict[Tensor, float] = {}
     for group in stored_groups(model, index):
         if group.packed and quantization.method == GGUF:  # Each matrix has its own format.
-            num_bits = 8 * sum(index[name].num_bytes for name in group.sources)
+            parts = (part for each in group.packed.values() for part in each.parts.items())
+            num_bits = 8 * sum(math.prod(index[n].shape) * HELD_BYTES[role] for role, n in parts)
             found[state[group.target]] = num_bits / state[group.target].numel()
         elif group.packed:
             # Checkpoints in FP8 can hold their experts in 4 bits.

@@ -17,6 +17,7 @@ from coterie.llm.attention import has_eager_attention
 from coterie.llm.cache_size import CacheSize, cache_sizes
 from coterie.llm.description import blocks_of, encoder_tensors
 from coterie.llm.lora_targets import expert_weights
+from coterie.llm.quantized import is_from_gguf
 from coterie.llm.quantized_model import stored_bits
 from coterie.llm.rounding_plan import Rounding, rounding_plan
 from coterie.llm.skeleton import empty_model, with_empty_adapter
@@ -61,7 +62,8 @@ def model_size(source: ModelSource, lora: LoraSpec | None, generates: bool = Fal
         _with_rounded(_with_packed(size, own, packed), own, plans, bits)
         for size, own in zip(sizes, ([*block.parameters()] for block in blocks), strict=True)
     )
-    return ModelSize(sizes, ends_size, width, vocabulary_size, bits, _count(unused))
+    whole = ModelSize(sizes, ends_size, width, vocabulary_size, bits, _count(unused))
+    return replace(whole, has_integers=is_from_gguf(source.config))
 
 
 def unused_tensors(base: nn.Module) -> set[Tensor]:

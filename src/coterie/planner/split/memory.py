@@ -29,6 +29,7 @@ VALUE_BYTES = 4  # Stages on a CPU compute in float32.
 PROCESS_BYTES = 450_000_000  # after importing torch and transformers
 RUNTIME_BYTES = 60_000_000  # for kernels, buffers and the slice of a matrix that is converted
 KERNEL_BYTES = 40_000_000  # for the library that multiplies by integers
+PACKED_PART_BYTES, PACKING_COPIES = 32_000_000, 2  # of the integers that are packed at once
 LOSS_TOKENS = 64  # whose logits exist at once
 PACKED_INPUTS = 512  # The CPU kernel for generation in 16 bits pads rows to a multiple of this.
 INTEGER_BYTES = {8: 1.0625, 4: 0.625}  # for a weight in a block of the usual size
@@ -46,36 +47,46 @@ def stage_bytes(shards: Shards, work: Work, mode: StageMode) -> Matrix:
         cached = (block.cached_values(work.context_tokens) for block in shards.size.blocks)
         values_SS = shards.summed([work.context_tokens * each + fixed for each, fixed in cached])
         values_SS += work.batch_tokens * (shards.largest("saved_values") + shards.extra_values)
-        if is_rounded(work):
-            return _rounded_stage_bytes(shards, mode, values_SS)
+        if holds_integers(shards.size, work):
+            return _integer_stage_bytes(shards, mode, values_SS)
         held_SS += 0.0 if mode.gpu_bits else _padding_bytes(shards, mode.bits)
     running_SS = held_SS + VALUE_BYTES * (values_SS + shards.total("adapter_params"))
     return np.asarray(np.maximum(running_SS, _loading_bytes(shards, mode.bits)))
 
 
-def is_rounded(work: Work) -> bool:
-    """Return whether the weights are rounded to integers, which kernels multiply directly."""
-    return isinstance(work, Generation) and work.uses_integers and work.bits in INTEGER_BYTES
+def holds_integers(size: ModelSize, work: Work) -> bool:
+    """Return whether the weights are integers, which kernels multiply directly."""
+    if not isinstance(work, Generation):
+        return False
+    return size.has_integers or (work.uses_integers and work.bits in INTEGER_BYTES)
 
 
 def integer_bytes(shards: Shards, bits: int) -> Matrix:
-    """Return the size of weights that are rounded to integers. The ends always get 8 bits."""
+    """Return the size of weights that are held as integers. Rounding gives the ends 8 bits."""
     size, field = shards.size, f"bytes_in_{bits}_bits"
+    if size.has_integers:
+        return weight_bytes(shards, bits)
     blocks = [getattr(each, field) or each.params * INTEGER_BYTES[bits] for each in size.blocks]
     ends_bytes: float = getattr(size.ends, field) or size.ends.params * INTEGER_BYTES[8]
     return shards.summed(blocks) + shards.has_ends * ends_bytes
 
 
-def _rounded_stage_bytes(shards: Shards, mode: StageMode, values_SS: Matrix) -> Matrix:
-    """The largest matrix exists twice while it is rounded or packed, before any cache does."""
-    copy_SS = shards.largest_tensor * INTEGER_BYTES[8 if shards.has_ends else mode.bits]
+def _integer_stage_bytes(shards: Shards, mode: StageMode, values_SS: Matrix) -> Matrix:
+    """Return the peak of rounding, packing or generating, which happen one after another."""
+    size, largest_SS = shards.size, shards.largest_tensor
     held_SS = integer_bytes(shards, mode.bits) + VALUE_BYTES * shards.total("adapter_params")
     if mode.gpu_bits:  # Tied embeddings stay beside the packed head, and slices may be expanded.
-        slices_SS = 2 * np.minimum(shards.largest_tensor, GPU_SLICE_VALUES)
-        return np.asarray(RUNTIME_BYTES + held_SS + copy_SS + VALUE_BYTES * (values_SS + slices_SS))
-    running_SS = held_SS + np.maximum(VALUE_BYTES * values_SS, copy_SS)
-    rounding_SS = copy_SS + shards.largest_tensor * shards.size.stored_bits / 8
-    return np.asarray(RUNTIME_BYTES + KERNEL_BYTES + np.maximum(running_SS, rounding_SS))
+        held_SS += shards.has_ends * size.ends.largest_params * INTEGER_BYTES[8]
+        slices_SS = 2 * np.minimum(largest_SS, GPU_SLICE_VALUES)
+        return np.asarray(RUNTIME_BYTES + held_SS + VALUE_BYTES * (values_SS + slices_SS))
+    # A dense block is packed at once, but experts and the head are packed in parts.
+    blocks_bytes = np.diagonal(integer_bytes(Shards(size, False), mode.bits), 1)
+    is_dense = np.array([each.params == each.active_params for each in size.blocks])
+    part_bytes = np.max(blocks_bytes * is_dense, initial=PACKED_PART_BYTES)
+    packing_SS = PACKING_COPIES * np.minimum(held_SS, part_bytes)
+    running_SS = KERNEL_BYTES + held_SS + np.maximum(VALUE_BYTES * values_SS, packing_SS)
+    rounding_SS = (not size.has_integers) * largest_SS * (INTEGER_BYTES[8] + size.stored_bits / 8)
+    return np.asarray(RUNTIME_BYTES + np.maximum(running_SS, rounding_SS))
 
 
 def _loading_bytes(shards: Shards, bits: int) -> Matrix | float:

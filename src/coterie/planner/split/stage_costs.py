@@ -25,8 +25,8 @@ from coterie.planner.split.memory import (
     StageMode,
     Work,
     computed_bits,
+    holds_integers,
     integer_bytes,
-    is_rounded,
     stage_bytes,
 )
 
@@ -118,7 +118,7 @@ def _seconds(
     if isinstance(work, Generation):
         traffic_bytes = WEIGHT_BYTES[mode.bits] + (mode.bits < 16) * CONVERSION_BYTES
         each_SS = (1 - packed_SS) * traffic_bytes + packed_SS * (WEIGHT_BYTES[8] + CONVERSION_BYTES)
-        if is_rounded(work) and not mode.gpu_bits:  # Not every GPU has a kernel for integers.
+        if holds_integers(shards.size, work) and not mode.gpu_bits:  # A GPU may lack the kernel.
             each_SS = integer_bytes(shards, mode.bits) / np.maximum(1.0, shards.total("params"))
         each_s = np.maximum(each_SS / machine.read_bytes_per_s, 2 / machine.flops_per_s)
         return np.asarray(shards.total("active_params") * each_s / EFFICIENCY)
