@@ -11,9 +11,11 @@ lora      LoRA on 1.7B with three agents of 2 GB. The coordinator and the export
           have the same limit. Peaks are the kernel's high-water marks of resident memory.
 full      The same for all weights of 360M, with 3 GB.
 speed     LoRA on 360M in three stages with speeds of 4 : 2 : 1, where the fastest host also runs
-          the coordinator. The first step is not timed. The baseline trains the whole model on each
-          host at the same time, without recomputation and with batches in proportion to speed. The
-          break-even bandwidth is the mean rate on the busiest link, in its busier direction.
+          the coordinator. The timing begins after the first step, and again if the stages are
+          rebalanced. The baseline trains the whole model on each host at the same time, without
+          recomputation and with batches in proportion to speed. A host is busy for the fraction of
+          its CPU quota that it uses. The break-even bandwidth is the mean rate on the busiest link,
+          in its busier direction.
 fsdp2     FSDP2 on Gloo on the same hosts, with the batch divided by speed. It gathers weights in
           float32, because its mixed precision also computes in bfloat16, which is slow on CPUs.
 kills     Each trial trains all weights of a small random model in four stages, kills a random agent
@@ -33,8 +35,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -68,6 +71,7 @@ NUM_TRAIN, NUM_VALIDATION = 512, 4
 BATCH, SPEED_BATCH = 4, 12
 ALONE_BATCHES, FSDP_BATCHES = (12, 6, 3), (7, 4, 1)
 KILL_STEPS = 8
+SPEED_RUN_STEPS = 1000  # The run is ended early, but must expect to last for a move to pay.
 ROUNDING = 1e-3  # of the weights' change; a lost or repeated step gives about 1 / KILL_STEPS
 
 
@@ -232,27 +236,41 @@ def run_baseline(
         return [float(rank.stdout.readline()) for rank in ranks]
 
 
-def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
-    job = make_job(folder, None if args.quick else "360M", True, args.tokens)
-    # Work is reported only every few seconds, in which a small model takes many steps.
-    split = variant({**job, "batch": SPEED_BATCH}, "run", 30 if args.quick else args.steps + 1, 3)
-    events, marks = [], []
-    with enforced_testbed([Host(name, None, args.mbit) for name in AGENTS]) as bed:
-        for event in Commands(folder, bed).train(split, AGENTS):
-            events.append(event)
+def time_split(
+    folder: Path, job: Row, args: argparse.Namespace
+) -> tuple[Row, list[tuple[Row, Any, list[float]]]]:
+    """Train until one plan has taken enough steps. Return its decision and a mark for each step."""
+    split = variant({**job, "batch": SPEED_BATCH}, "run", SPEED_RUN_STEPS, 3)
+    with (
+        enforced_testbed([Host(name, None, args.mbit) for name in AGENTS]) as bed,
+        closing(Commands(folder, bed).train(split, AGENTS)) as events,
+    ):
+        for event in events:
             if select([event], kind="agent", state="joined"):
                 limit_cores(bed, event["member"])
+            elif event["kind"] == "decision":
+                progress(" ".join(event["reasons"]))
+                decision, marks = event, []
             elif select([event], kind="work", member=AGENTS[0]):
-                marks.append((event, bed.bytes()[AGENTS[0]]))
-    (first, before), (final, after) = marks[0], marks[-1]
+                marks.append((event, bed.bytes()[AGENTS[0]], [*map(bed.cpu_seconds, AGENTS)]))
+                if event["last_round"] - marks[0][0]["last_round"] >= args.steps:
+                    break
+    return decision, marks
+
+
+def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
+    job = make_job(folder, None if args.quick else "360M", True, args.tokens)
+    decision, marks = time_split(folder, job, args)
+    (first, before, began_cpu_s), (final, after, cpu_s) = marks[0], marks[-1]
     seconds, num_steps = (final[key] - first[key] for key in ("time_s", "last_round"))
     per_s = num_steps * SPEED_BATCH * args.tokens / seconds
     num_bytes = max(
         after.sent_bytes - before.sent_bytes, after.received_bytes - before.received_bytes
     )
+    used = zip(began_cpu_s, cpu_s, CORES.values(), strict=True)
     alone = zip(ALONE_BATCHES, run_baseline("alone", job, ALONE_BATCHES, args), strict=True)
     alone_per_s = [batch * args.tokens / step_s for batch, step_s in alone]
-    plan = last(events, "decision")["chosen"]["split"]
+    plan = decision["chosen"]["split"]
     shards = ((stage["agent"], stage["shard"]) for stage in plan["pipelines"][0])
     yield {
         "case": "three stages",
@@ -260,6 +278,11 @@ def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
         "predicted": plan["tokens_per_s"],
         "each alone": " + ".join(f"{rate:.1f}" for rate in alone_per_s),
         "× their sum": per_s / sum(alone_per_s),
+        "step s": [
+            (b["time_s"] - a["time_s"]) / b["num_steps"] for a, b in pairwise(m[0] for m in marks)
+        ],
+        "busy": ", ".join(f"{(b - a) / cores / seconds:.0%}" for a, b, cores in used),
+        "plans": decision["number"],
         "break-even Mbit/s": 8e-6 * num_bytes / seconds,
         "predicted Mbit/s": 8e-6 * plan["break_even_bytes_per_s"],
         "blocks": ", ".join(f"{name}: {each['stop'] - each['start']}" for name, each in shards),

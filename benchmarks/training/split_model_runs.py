@@ -9,7 +9,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -68,7 +68,7 @@ class Commands:
 
     def train(
         self, job: Mapping[str, Any], agents: Sequence[str], *options: object
-    ) -> Iterator[Row]:
+    ) -> Generator[Row, None, None]:
         """Train on agents that join, or else on one device, and yield the events as they occur."""
         run, memory_bytes = self.folder / job["name"], job.get("agents", {}).get("memory")
         placement: dict[str, Any] = {"agents": 1}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -64,6 +65,7 @@ class SplitLoop:
         self._skipped_warning = ""  # why a newer checkpoint was skipped
         self._resumed_state = self._restore(resume) if resume else None
         self._snapshot_error = ""
+        self._remaining_s = math.inf
         self.has_begun = self.has_ended = False
 
     def _restore(self, resume: Path) -> ShardedState:
@@ -101,6 +103,8 @@ class SplitLoop:
         except NonFiniteError:
             await self._snapshot()
             raise
+        finally:
+            await self._learner.abandon_snapshot()
         if not (self._record.is_evaluated or run.is_interrupted):
             await self._evaluate()
         await self._snapshot()
@@ -137,13 +141,18 @@ class SplitLoop:
             await self._evaluate()
 
     async def _between_steps(self) -> None:
-        cause, is_due = self._placement.reason_to_move(), self._run.is_checkpoint_due()
-        if cause or is_due or self._learner.is_snapshot_due:
+        learner, is_due = self._learner, self._run.is_checkpoint_due()
+        cause = self._placement.reason_to_move()
+        if cause or (is_due and self._run.is_save_requested):
             await self._try_snapshot()
-        if is_due:
-            self.save_snapshot()
+            if is_due:
+                self.save_snapshot()
+        elif (is_due or learner.is_snapshot_due) and not learner.is_taking_snapshot:
+            self._begin_snapshot(is_checkpoint=is_due)
         if cause:
-            self._learner.split_again(cause)
+            learner.split_again(cause)
+        else:
+            self._placement.check_balance(learner.snapshot_s, self._remaining_s)
 
     async def _evaluate(self) -> None:
         state = await self._try_snapshot()  # A failed evaluation then loses no training.
@@ -165,23 +174,44 @@ class SplitLoop:
         try:
             return await self._snapshot()
         except CheckpointError as error:
-            if str(error) != self._snapshot_error:
-                self._snapshot_error = str(error)
-                self._run.warn(self._snapshot_error)
+            self._warn_once(error)
             return None
+
+    def _warn_once(self, error: CheckpointError) -> None:
+        if str(error) != self._snapshot_error:
+            self._snapshot_error = str(error)
+            self._run.warn(self._snapshot_error)
 
     async def _snapshot(self) -> ShardedState:
         state = replace(await self._learner.snapshot(), trainer=self._schedule.state())
-        self._log_committed()
-        self._unsaved = state, self._record.checkpoint_meta(self._task.layout, self._order_digest)
+        self._unsaved = state, self._commit()
         return state
+
+    def _begin_snapshot(self, is_checkpoint: bool) -> None:
+        """Take a snapshot in the background, with the schedule and the counts of this step."""
+        trainer, meta = self._schedule.state(), self._commit()
+
+        def keep(state: ShardedState) -> None:
+            self._unsaved = replace(state, trainer=trainer), meta
+            # A request that has arrived in the meantime must get the newest step.
+            if is_checkpoint and not self._run.is_save_requested:
+                self.save_snapshot()
+
+        self._learner.begin_snapshot(keep, self._warn_once)
+
+    def _commit(self) -> dict[str, Any]:
+        """Log the samples so far, and return the metadata for a checkpoint of this step."""
+        self._log_committed()
+        return self._record.checkpoint_meta(self._task.layout, self._order_digest)
 
     def save_snapshot(self) -> None:
         """Write the last snapshot as a checkpoint, which needs no agents."""
         if self._unsaved is not None:
             (state, meta), self._unsaved = self._unsaved, None
-            pause_s = self._learner.snapshot_s
+            pause_s = self._learner.snapshot_pause_s
             self._run.save(CheckpointData(meta["num_steps"], state.files(), meta, pause_s))
+            # A transfer in the background still loads the links, so it must stay as rare.
+            self._run.save_cost_s = self._learner.snapshot_s
 
     # -- events -----------------------------------------------------------------------------------
 
@@ -207,7 +237,8 @@ class SplitLoop:
 
     def _log_progress(self) -> None:
         learning_rate = learning_rate_of(self._schedule.optimizer)
-        self._run.log(self._record.progress(self._run.elapsed_s, learning_rate))
+        self._run.log(progress := self._record.progress(self._run.elapsed_s, learning_rate))
+        self._remaining_s = math.inf if progress.eta_s is None else progress.eta_s
 
     def finish(self, num_rejoined: int) -> RunEnd:
         """Wait for the last checkpoint, and log the summary."""

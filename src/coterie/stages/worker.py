@@ -1,7 +1,7 @@
 """Runs a coordinator's commands on an agent.
 
 One thread computes, while the event loop receives the next requests and sends earlier responses.
-Waiting commands run in the order of their priorities, so backward passes can go first.
+Waiting commands run in the order of their priorities, so urgent ones can go first.
 Asynchronous commands, transfers and the requests of a replica run concurrently on the event loop.
 """
 
@@ -63,6 +63,12 @@ def command(method: Method) -> Method:
     return method
 
 
+def side_command(method: Method) -> Method:
+    """Declare a command that runs in another thread, so that it waits for no computation."""
+    vars(method)["skips_queue"] = True
+    return command(method)
+
+
 class StageWorker:
     """Dispatches commands such as `train.forward` to services, which are created on first use."""
 
@@ -121,9 +127,16 @@ class StageWorker:
                 return [b"", *await self._links.run(name.removeprefix(LINK), argument, frames[1:])]
             if tickets:
                 return await self._run_in_chain(name, argument, frames[1:], Tickets(*tickets))
+            service, _, method_name = name.partition(".")
+            method: Any = getattr(self.services.get(service), method_name, None)
+            if getattr(method, "skips_queue", False):
+                return await self._run_aside(method, Message.from_frames(frames[1:]))
             return await self._queue(name, argument, (frames[1:], ()))
         except Exception as error:
             return _failure(name, error)
+
+    async def _run_aside(self, method: Callable[[Message], Message], request: Message) -> list[Any]:
+        return await asyncio.to_thread(lambda: _success(method(request)))
 
     async def _run_in_chain(
         self, name: str, priority: float, frames: Sequence[Any], tickets: Tickets

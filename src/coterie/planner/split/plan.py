@@ -16,17 +16,20 @@ from coterie.llm.step_memory import choose_row_limits
 from coterie.model_split import (
     Generation,
     ModelSize,
+    PlannedStage,
+    Shard,
     SplitPlan,
     StageMachine,
     Training,
-    max_in_flight,
 )
+from coterie.planner.split.bubble import idle_seconds
 from coterie.planner.split.caches import with_caches
 from coterie.planner.split.less_memory import obeys_limits
 from coterie.planner.split.memory import (
     PROCESS_BYTES,
     SAFETY_FACTOR,
     VALUE_BYTES,
+    Matrix,
     Shards,
     Work,
     computed_bits,
@@ -88,7 +91,7 @@ def plan_split(
     _check_num_stages(size, num_stages)
     num_requested = num_stages
     num_stages = num_stages and min(num_stages, len(machines))
-    search = _Search(size, work)
+    search = Search(size, work)
     plans = list(search.plans(machines, num_stages, previous))
     if not plans:
         raise _shortage(size, work, machines, num_stages)
@@ -98,6 +101,8 @@ def plan_split(
         fits = all(
             stage.peak_bytes <= memory_bytes.get(stage.agent, 0) for stage in previous.stages
         )
+        if fits and isinstance(work, Training):  # The search may not find rebalanced cuts.
+            plans += filter(None, [search.with_shards(previous, machines, previous.shards)])
         present = next((plan for plan in plans if _has_same_stages(plan, previous)), previous)
         is_valid = fits and obeys_limits(previous, work)
         if is_valid and best.tokens_per_s < MIN_GAIN_OF_CHANGE * present.tokens_per_s:
@@ -140,7 +145,7 @@ def lacking_bytes(
 
     def fits(extra_bytes: int) -> bool:
         larger = [replace(each, memory_bytes=each.memory_bytes + extra_bytes) for each in machines]
-        return any(_Search(size, work).plans(larger, num_stages, None, max_replicas=1))
+        return any(Search(size, work).plans(larger, num_stages, None, max_replicas=1))
 
     upper_bytes = 64 * SHORTAGE_STEP_BYTES
     while not fits(upper_bytes):
@@ -156,7 +161,7 @@ def _shortage(
     known = machines or [StageMachine("", 0, PROCESS_BYTES, 1.0, 1.0)]
     extra_bytes = lacking_bytes(size, work, known, num_stages)
     missing_bytes = extra_bytes * (num_stages or len(known))
-    search = _Search(size, work)
+    search = Search(size, work)
     groups_fit = all(any(search.holds(each, group) for each in known) for group in size.groups)
     are_too_small = not (groups_fit and any(map(search.holds_ends, known)))
     bits = _fitting_bits(size, work, known, num_stages)
@@ -175,7 +180,7 @@ def _fitting_bits(
 ) -> int:
     """Return the highest precision of quantised weights that fits, or 0 if none does."""
     for bits in () if any(size.packed) else (8, 4):
-        search = _Search(size, replace(work, bits=bits))
+        search = Search(size, replace(work, bits=bits))
         if any(search.plans(machines, num_stages, None, max_replicas=1)):
             return bits
     return 0
@@ -189,7 +194,7 @@ def _fitting_length(
     def fits(length: int) -> bool:
         step_tokens = min(work.step_tokens, length * work.num_examples)
         shorter = replace(work, longest_tokens=length, step_tokens=step_tokens)
-        return any(_Search(size, shorter).plans(machines, num_stages, None, max_replicas=1))
+        return any(Search(size, shorter).plans(machines, num_stages, None, max_replicas=1))
 
     lengths = range(LENGTH_STEP_TOKENS, work.longest_tokens, LENGTH_STEP_TOKENS)
     return LENGTH_STEP_TOKENS * bisect.bisect_left(lengths, True, key=lambda n: not fits(n))
@@ -225,7 +230,12 @@ def _layouts(
         yield tuple(zip(*(each for each in columns if each is not best), best, strict=True))
 
 
-class _Search:
+def _layout_of(plan: SplitPlan, machines: Sequence[StageMachine]) -> Layout:
+    by_name = {machine.name: machine for machine in machines}
+    return tuple(tuple(by_name[stage.agent] for stage in row) for row in plan.pipelines)
+
+
+class Search:
     """Predicts the speed of every layout that is worth comparing."""
 
     def __init__(self, size: ModelSize, work: Work) -> None:
@@ -239,20 +249,45 @@ class _Search:
         previous: SplitPlan | None,
         max_replicas: int = MAX_MACHINES,
     ) -> Iterator[SplitPlan]:
+        """Yield the plans that fit into memory."""
         work, num_machines = self._work, min(len(machines), max(MAX_MACHINES, num_stages or 0))
-        order = [stage.agent for stage in previous.stages] if previous else []
+        orders = [[stage.agent for stage in previous.stages] if previous else []]
         sizes = [1]
         if isinstance(work, Training):
             max_replicas = min(max_replicas, work.num_examples)
             sizes = _micro_sizes(self._size, work, machines)
+            # Earlier stages wait less, so the fastest machines are of most use there.
+            fastest = sorted(machines, key=lambda each: (-each.flops_per_s, each.name))
+            orders += [] if previous else [[each.name for each in fastest]]
         layouts = dict.fromkeys(
             layout
             for length in ([num_stages] if num_stages else range(1, num_machines + 1))
             for num_replicas in range(1, min(max_replicas, num_machines // length) + 1)
+            for order in orders
             for layout in _layouts(machines, length, num_replicas, order)
         )
         for num_tokens in sizes:
             yield from filter(None, (self._plan(layout, num_tokens) for layout in layouts))
+
+    def with_shards(
+        self, plan: SplitPlan, machines: Sequence[StageMachine], shards: Sequence[Shard] | None
+    ) -> SplitPlan | None:
+        """Give the agents of a training plan these shards, or else balanced ones, if they fit."""
+        return self._plan(_layout_of(plan, machines), plan.micro_tokens, shards)
+
+    def stage_seconds(self, plan: SplitPlan, machines: Sequence[StageMachine]) -> dict[str, float]:
+        """Predict the time of a micro-batch on each agent of a training plan."""
+        costs = chain(*self._layout_costs(_layout_of(plan, machines), plan.micro_tokens))
+        pairs = zip(plan.stages, costs, strict=True)
+        return {stage.agent: each.seconds(stage.shard) for stage, each in pairs}
+
+    def step_s(self, plan: SplitPlan, machines: Sequence[StageMachine]) -> float:
+        """Predict the time of a training step with a plan's own shards and shares."""
+        work = self._work
+        assert isinstance(work, Training)
+        by_agent, layout = self.stage_seconds(plan, machines), _layout_of(plan, machines)
+        seconds = [[by_agent[each.name] for each in row] for row in layout]
+        return work.step_tokens / self._with_training(plan, work, layout, seconds).tokens_per_s
 
     def whole_bytes(self, machine: StageMachine) -> float:
         """Return the least memory with which a machine could hold all layers."""
@@ -267,28 +302,28 @@ class _Search:
         return math.isfinite(self._costs(machine, 1, 1).seconds_SS[blocks.start, blocks.stop])
 
     def _compute_costs(self, machine: StageMachine, num_later: int, num_tokens: int) -> StageCosts:
-        num_in_flight = 1
-        if isinstance(self._work, Training):
-            num_in_flight = min(max_in_flight(num_later), self._work.num_examples)
         shards = Shards(self._size, has_ends=not num_later)
-        return StageCosts.of(machine, shards, self._work, num_tokens, num_in_flight)
+        return StageCosts.of(machine, shards, self._work, num_tokens, num_later)
 
-    def _plan(self, layout: Layout, num_tokens: int) -> SplitPlan | None:
-        work = self._work
-        costs = [
+    def _layout_costs(self, layout: Layout, num_tokens: int) -> list[list[StageCosts]]:
+        return [
             [self._costs(each, len(row) - 1 - n, num_tokens) for n, each in enumerate(row)]
             for row in layout
         ]
-        power = TRAINING_POWER if isinstance(work, Training) else GENERATION_POWER
-        seconds_PNSS = np.array([[each.seconds_SS for each in row] for row in costs])
-        shards = best_shards(list(seconds_PNSS.max(axis=0) ** power))
+
+    def _plan(
+        self, layout: Layout, num_tokens: int, shards: Sequence[Shard] | None = None
+    ) -> SplitPlan | None:
+        work, costs = self._work, self._layout_costs(layout, num_tokens)
         if shards is None:
+            power = TRAINING_POWER if isinstance(work, Training) else GENERATION_POWER
+            seconds_PNSS = np.array([[each.seconds_SS for each in row] for row in costs])
+            if (shards := best_shards(list(seconds_PNSS.max(axis=0) ** power))) is None:
+                return None
+        seconds = [list(map(StageCosts.seconds, row, shards)) for row in costs]
+        if math.inf in chain(*seconds):
             return None
         pipelines = tuple(tuple(map(StageCosts.stage, row, shards)) for row in costs)
-        seconds = [
-            [float(row[n, shard.start, shard.stop]) for n, shard in enumerate(shards)]
-            for row in seconds_PNSS
-        ]
         plan = SplitPlan(pipelines, (), 0.0)
         if isinstance(work, Training):
             return self._with_training(
@@ -299,20 +334,21 @@ class _Search:
     def _with_training(
         self, plan: SplitPlan, work: Training, layout: Layout, seconds: list[list[float]]
     ) -> SplitPlan:
-        """Predict a step as one trip through the stages and a period per later micro-batch."""
+        """Predict a step from its busiest stage or link, and choose shares if there are none."""
         rows = self._transfers(plan, layout, plan.micro_tokens)
         link_s = busiest_link_s(chain(*rows))
-        periods_s = [max(*row, link_s) for row in seconds]
-        trips_s = [
-            # A chain of direct transfers still begins and ends at the coordinator.
-            sum(row_s) + 2 * _trip_s(row) + (2 * row[0].sender.latency_s if row[0].link else 0.0)
-            for row, row_s in zip(rows, seconds, strict=True)
-        ]
         num_micro = max(len(layout), math.ceil(work.step_tokens / plan.micro_tokens))
-        counts = np.ones(len(layout))
-        for _ in range(num_micro - len(layout)):
-            counts[np.argmin(counts * periods_s + trips_s)] += 1
-        step_s = float(max((counts - 1) * periods_s + trips_s))
+        ends_PM = np.array(
+            [
+                _pipeline_seconds(stages, row_s, row, link_s, num_micro)
+                for stages, row_s, row in zip(plan.pipelines, seconds, rows, strict=True)
+            ]
+        )
+        counts = np.array([round(share * num_micro) for share in plan.shares] or [1] * len(layout))
+        numbers = np.arange(len(layout))
+        for _ in range(num_micro - counts.sum()):
+            counts[ends_PM[numbers, counts].argmin()] += 1
+        step_s = float(ends_PM[numbers, counts - 1].max())
         if len(layout) > 1:
             field = "params" if work.trains_all else "adapter_params"
             gradient_bytes = VALUE_BYTES * Shards(self._size, True).total(field)[0, -1]
@@ -352,6 +388,25 @@ class _Search:
         sizes = [num_tokens * token_bytes * self._cuts[stage.shard.start] for stage in stages]
         # A server forms its next batch from the embeddings, so it always receives them.
         return [transfers(row, sizes, isinstance(self._work, Generation)) for row in layout]
+
+
+def _pipeline_seconds(
+    stages: Sequence[PlannedStage],
+    stages_s: Sequence[float],
+    row: Sequence[Transfer],
+    link_s: float,
+    num_micro: int,
+) -> Matrix:
+    """Return the time of one pipeline for each number of micro-batches from 1 to `num_micro`."""
+    # A chain of direct transfers still begins and ends at the coordinator.
+    transfers_s = 2 * _trip_s(row) + (2 * row[0].sender.latency_s if row[0].link else 0.0)
+    idle_s = idle_seconds(stages_s, [each.num_in_flight for each in stages], transfers_s)
+    counts_M, trip_s = np.arange(1, num_micro + 1), sum(stages_s) + transfers_s
+    busiest_M = (np.outer(counts_M, stages_s) + idle_s).max(axis=1)
+    # With few micro-batches, a stage has only one pass of each to fill its wait with.
+    return np.asarray(
+        np.maximum(busiest_M, trip_s + (counts_M - 1) * max(link_s, max(stages_s) / 2))
+    )
 
 
 def _trip_s(row: Sequence[Transfer]) -> float:

@@ -30,7 +30,7 @@ def explain_split(
     num_requested: int | None,
 ) -> tuple[str, ...]:
     """Return the sentences that say why `best` was chosen among `plans`."""
-    unused = {machine.name: machine for machine in machines}
+    used = {stage.agent for stage in best.stages}
     reasons = [f"The plan is {describe_layout(best)}, with a predicted {_speed(best)}."]
     if num_requested and num_requested > len(machines):
         reasons.append(f"There are too few agents for the {num_requested} requested stages.")
@@ -40,8 +40,8 @@ def explain_split(
         needed = format_size(whole_bytes, "GB")
         reasons.append(f"No agent has the memory for the whole model, which needs {needed}.")
     reasons += _alternatives(best, plans)
-    reasons += [_describe_stage(stage, unused.pop(stage.agent)) for stage in best.stages]
-    if unused:
+    reasons += describe_stages(best, machines)
+    if unused := [each.name for each in machines if each.name not in used]:
         reasons.append(f"Adding {', '.join(unused):.200} would not make it faster.")
     reasons += _describe_routes(best, machines)
     if mbit_per_s := best.break_even_bytes_per_s * 8 / 1e6:
@@ -96,6 +96,12 @@ def _alternatives(best: SplitPlan, plans: Sequence[SplitPlan]) -> Iterator[str]:
     for key, plan in sorted(fastest.items()):
         if key != kind(best):
             yield f"{describe_layout(plan).capitalize()} would reach {_speed(plan)}."
+
+
+def describe_stages(plan: SplitPlan, machines: Sequence[StageMachine]) -> list[str]:
+    """Say what each agent holds, and how much memory it needs."""
+    by_name = {machine.name: machine for machine in machines}
+    return [_describe_stage(stage, by_name[stage.agent]) for stage in plan.stages]
 
 
 def _describe_stage(stage: PlannedStage, machine: StageMachine) -> str:

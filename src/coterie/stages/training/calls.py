@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.model_split import PlannedStage
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.wire import Message, Tickets
 
@@ -18,7 +19,10 @@ class RemoteStage:
 
     agent: RemoteAgent
     version: int
-    compute_s: float = 0.0  # since it was last reset
+    planned: PlannedStage
+    compute_s: float = 0.0  # since the last report
+    passes_s: float = 0.0  # of training, in the current period of `StepTimes`
+    num_tokens: int = 0  # in those passes
 
     async def call(
         self,

@@ -2,7 +2,7 @@
 
 The coordinator keeps a snapshot of the trained state on disk, and a list of the steps since then.
 After a loss it splits the model again, restores the snapshot, and replays those steps with the same
-samples, seeds and hyperparameters.
+samples, seeds and hyperparameters. A new snapshot replaces the old one only once it is complete.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coterie.errors import NonFiniteError, TrainingError
+from coterie.errors import CheckpointError, NonFiniteError, TrainingError
 from coterie.llm.seeds import named_seed, private_random_state
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.runs.log import events
-from coterie.stages.concurrency import Result, run_all
+from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import StageFailed
 from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.compression import choose_codec
 from coterie.stages.training.placement import Placement
-from coterie.stages.training.state import save_stage
+from coterie.stages.training.snapshot import Snapshot
 from coterie.stages.training.step import Pipelines
 from coterie.stages.training.task import SplitTask
 from coterie.training.loss_scale import LossScale
@@ -33,7 +33,7 @@ from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
-SNAPSHOT_FRACTION = 0.03  # of the training time
+SNAPSHOT_FRACTION = 0.03  # of the training time, during which a snapshot is in transit
 MAX_LOSSES_IN_A_ROW = 10
 
 
@@ -65,6 +65,8 @@ class SplitLearner:
         self._codec: str | None = None  # It is chosen again after each split and evaluation.
         self._loss_scale = LossScale()
         self._unsaved_s = self.snapshot_s = 0.0
+        self.snapshot_pause_s = 0.0  # for which the last snapshot held training up
+        self._background: tuple[Snapshot, asyncio.Task[None]] | None = None
         self._lost_at_s: float | None = None
         self.num_losses, self.longest_pause_s = 0, 0.0
 
@@ -77,6 +79,11 @@ class SplitLearner:
     def is_snapshot_due(self) -> bool:
         """Whether a snapshot costs little compared with the steps that a loss would repeat."""
         return SNAPSHOT_FRACTION * self._unsaved_s > self.snapshot_s
+
+    @property
+    def is_taking_snapshot(self) -> bool:
+        """Whether a snapshot was begun whose outcome no step has seen yet."""
+        return self._background is not None
 
     async def prepare(self) -> None:
         """Split the model and load its shards."""
@@ -92,6 +99,7 @@ class SplitLearner:
         self._steps_since_state.append(step)
         self._unsaved_s += seconds
         assert self._pipelines is not None
+        self._placement.step_times.add_step(seconds)
         report = self._placement.report
         await report.add_step(self._pipelines, step.number, len(step.indices), seconds)
         return loss
@@ -105,10 +113,56 @@ class SplitLearner:
 
     async def snapshot(self) -> ShardedState:
         """Return the current state, from which later losses are recovered."""
+        await self.abandon_snapshot()
         if self._state is None or self._steps_since_state:
             self._unsaved_s = 0.0
             self._state, self._steps_since_state = await self._surviving(self._fetch_state), []
         return self._state
+
+    def begin_snapshot(
+        self,
+        on_complete: Callable[[ShardedState], object],
+        on_error: Callable[[CheckpointError], object],
+    ) -> None:
+        """Fetch the current state during the next steps. A new split abandons that silently."""
+        assert self._pipelines is not None
+        assert self._background is None
+        if self._state is not None and not self._steps_since_state:
+            on_complete(self._state)
+            return
+        snapshot = Snapshot(self._task, self._pipelines.replicas[0], is_awaited=False)
+        num_included = len(self._steps_since_state)
+
+        async def fetch() -> None:
+            try:
+                self._state = await snapshot.fetch(self._folder)
+            except CheckpointError as error:
+                on_error(error)
+            else:
+                del self._steps_since_state[:num_included]
+                self.snapshot_s = snapshot.seconds
+                on_complete(self._state)
+
+        self._unsaved_s = self.snapshot_pause_s = 0.0
+        self._background = snapshot, asyncio.create_task(fetch())
+
+    async def abandon_snapshot(self) -> None:
+        """Stop the snapshot in the background, if there is one. The previous one stays valid."""
+        if self._background is not None:
+            (_, fetching), self._background = self._background, None
+            await cancel([fetching])
+            if fetching.cancelled() or fetching.exception():
+                self._unsaved_s = math.inf  # The next one is due at once.
+
+    async def _protect_snapshot(self) -> None:
+        """Wait until the optimizers may step, and raise the error of a snapshot that has failed."""
+        if self._background is not None:
+            (snapshot, fetching), began_s = self._background, time.perf_counter()
+            await snapshot.allows_step.wait()
+            self.snapshot_pause_s += time.perf_counter() - began_s
+            if fetching.done():
+                fetching.result()
+                self._background = None
 
     def split_again(self, cause: str) -> None:
         """Make a new plan before the next operation."""
@@ -138,6 +192,7 @@ class SplitLearner:
                     f"The {name} is {value} at step {step.number}. Lower the learning rate, or "
                     "check the data for invalid samples." + f" {FLOAT16_REMEDY}" * is_scaled
                 )
+        await self._protect_snapshot()
         self._loss_scale.accept(scale)
         await pipelines.apply_gradient(step.groups, norm, self._task.max_grad_norm, scale)
         return loss, time.perf_counter() - began_s
@@ -153,19 +208,10 @@ class SplitLearner:
         return self._codec
 
     async def _fetch_state(self, pipelines: Pipelines) -> ShardedState:
-        began_s, state = time.perf_counter(), ShardedState.create(self._folder)
-        stages = pipelines.replicas[0]
-        transfers = await run_all(save_stage(stage, n, state) for n, stage in enumerate(stages))
-        is_alone = sum(not stage.agent.is_local for stage in stages) == 1
-        for stage, transfer in zip(stages, transfers, strict=True):
-            stage.agent.add_transfer(*transfer, is_alone)
-        await asyncio.to_thread(self._add_constants, state)
-        self.snapshot_s = time.perf_counter() - began_s
+        snapshot = Snapshot(self._task, pipelines.replicas[0], is_awaited=True)
+        state = await snapshot.fetch(self._folder)
+        self.snapshot_s = self.snapshot_pause_s = snapshot.seconds
         return state
-
-    def _add_constants(self, state: ShardedState) -> None:
-        for name, tensor in self._task.constants():
-            state.add_weight(0, name, tensor)
 
     async def _surviving(self, operation: Callable[[Pipelines], Awaitable[Result]]) -> Result:
         """Run an operation on the current state, and repeat it if an agent is lost or fails.
@@ -195,6 +241,7 @@ class SplitLearner:
         )
 
     async def _restore(self) -> Pipelines:
+        await self.abandon_snapshot()
         pipelines = await self._placement.place(self._state, self._cause)
         self._codec = None
         for step in self._steps_since_state:

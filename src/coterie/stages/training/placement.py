@@ -8,10 +8,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 
-from coterie.model_split import PlannedStage, SplitPlan, Training
-from coterie.planner.split.less_memory import with_less_memory
+from coterie.errors import CoterieError
+from coterie.model_split import PlannedStage, SplitPlan, StageMachine, Training
+from coterie.planner.split.less_memory import obeys_limits, with_less_memory
 from coterie.planner.split.memory import SAFETY_FACTOR
 from coterie.planner.split.plan import NotEnoughMemory, plan_split
+from coterie.planner.split.rebalance import Evidence, calibrated, rebalance
 from coterie.runs.log import events
 from coterie.stages.concurrency import cancel, run_all
 from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
@@ -19,11 +21,14 @@ from coterie.stages.training.calls import RemoteStage
 from coterie.stages.training.report import SplitReport
 from coterie.stages.training.state import restore_stage
 from coterie.stages.training.step import Pipelines
+from coterie.stages.training.step_times import StepTimes
 from coterie.stages.training.task import SplitTask
 from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
 SLACK_FACTOR = 1.08  # A stage may keep freed memory up to this multiple of its predicted peak.
+MIN_MOVE_S = 5.0  # Even a small model has to warm up again.
+UNBALANCED = "the stages were unbalanced"
 
 
 @dataclass(frozen=True)
@@ -33,6 +38,11 @@ class _Choice:
     plan: SplitPlan
     agents: Mapping[str, RemoteAgent]
     limit_bytes: dict[str, int]
+    slowdowns: Mapping[RemoteAgent, float]  # by which the agents' own measurements were corrected
+
+
+def _limits(machines: Sequence[StageMachine]) -> dict[str, int]:
+    return {each.name: each.memory_bytes for each in machines}
 
 
 class Placement:
@@ -59,6 +69,11 @@ class Placement:
         self._considered: set[RemoteAgent] = set()  # by the last search for a plan
         self._num_route_changes = 0  # before that search
         self._move: asyncio.Task[str] | None = None
+        self.step_times = StepTimes(())
+        self._slowdowns: Mapping[RemoteAgent, float] = {}
+        self._rebalanced: _Choice | None = None  # whose weights the agents already have
+        self._num_rebalances = 0
+        self._load_s = 0.0  # the longest time that an agent has taken to build a shard
 
     def reason_to_move(self) -> str:
         """Return why a clearly better plan is ready to be loaded, or else "". It never waits.
@@ -75,6 +90,13 @@ class Placement:
             elif routes.num_changes != self._num_route_changes:
                 self._move = self._pool.start(self._prepare_move(routes.last_change))
         return ""
+
+    def check_balance(self, snapshot_s: float, remaining_s: float) -> None:
+        """Look for better cuts in the background, if there are new measurements."""
+        if self._move is None and (periods := self.step_times.take_if_new()):
+            move_s = max(MIN_MOVE_S, self._load_s + 2 * snapshot_s)
+            evidence = Evidence(periods, move_s, remaining_s, self._num_rebalances)
+            self._move = self._pool.start(self._prepare_rebalance(evidence))
 
     def use_less_memory(self, name: str) -> bool:
         """Limit later plans after an agent ran out of memory, or return False if none can be."""
@@ -104,7 +126,9 @@ class Placement:
             await self._pool.measure()
         while True:
             try:
-                self._pipelines = await self._place(await self._wait_for_plan(), state, cause)
+                choice = self._take_rebalanced() or await self._wait_for_plan()
+                self._pipelines = await self._place(choice, state, cause)
+                self.step_times = StepTimes(self._pipelines.stages)
                 return self._pipelines
             except StageFailed as failure:
                 if failure.is_out_of_memory and self.use_less_memory(failure.name):
@@ -139,6 +163,34 @@ class Placement:
         self._considered = self._working
         return ""
 
+    async def _prepare_rebalance(self, evidence: Evidence) -> str:
+        agents, machines, plan = self._pool.usable(), self._pool.machines(), self.plan
+        if plan is None or not self._working <= set(agents.values()):
+            return ""
+        size, provide = self._task.size, self._task.provide
+        found = await asyncio.to_thread(rebalance, size, self._work, machines, plan, evidence)
+        if found is None:
+            return ""
+        self._num_rebalances += 1
+        try:
+            await run_all(provide(agents[each.agent], each.shard) for each in found.plan.stages)
+        except CallLost:  # The next step deals with a lost stage.
+            return ""
+        except CoterieError as error:
+            text = f"The stages stay unbalanced, because their weights could not be moved. {error}"
+            self._log(events.RunWarning(text=text))
+            return ""
+        slowdowns = {agents[name]: factor for name, factor in found.slowdowns.items()}
+        self._rebalanced = _Choice(found.plan, agents, _limits(machines), slowdowns)
+        return UNBALANCED
+
+    def _take_rebalanced(self) -> _Choice | None:
+        """Return the prepared plan, unless the agents or the limits on memory have changed."""
+        choice, self._rebalanced = self._rebalanced, None
+        if choice and choice.agents == self._pool.usable():
+            return choice if obeys_limits(choice.plan, self._work) else None
+        return None
+
     def _adopt_if_same(self, choice: _Choice, cause: str) -> bool:
         """Log a plan that differs from the present one only in its routes and predictions."""
         assert self.plan is not None
@@ -156,13 +208,14 @@ class Placement:
             await self._task.provide(agent, planned.shard)
         else:
             self._holders.add(agent)
-            await self._load(RemoteStage(agent, version=0), choice, planned, will_restore=True)
+            await self._load(RemoteStage(agent, 0, planned), choice, planned, will_restore=True)
 
     async def _place(self, choice: _Choice, state: ShardedState | None, cause: str) -> Pipelines:
         self.plan = plan = choice.plan
+        self._slowdowns = choice.slowdowns
         self._version += 1
         replicas = [
-            [RemoteStage(choice.agents[stage.agent], self._version) for stage in pipeline]
+            [RemoteStage(choice.agents[stage.agent], self._version, stage) for stage in pipeline]
             for pipeline in plan.pipelines
         ]
         pipelines = Pipelines(replicas, plan.shares, self._task.trains_embedding, self._pool.routes)
@@ -194,7 +247,9 @@ class Placement:
             "names": self._task.layout.names,
             "shapes": self._task.layout.shapes,
         }
+        began_s = time.perf_counter()
         await stage.call("load", values)
+        self._load_s = max(self._load_s, time.perf_counter() - began_s)
 
     async def _unload(self, agent: RemoteAgent) -> None:
         """Free a shard, and wait for that only if another agent may need the memory."""
@@ -209,10 +264,12 @@ class Placement:
         self._considered = set(agents.values())
         self._num_route_changes = self._pool.routes.num_changes
         size, num_stages = self._task.size, self._task.num_stages
+        # An agent that has connected again may have another speed, so it counts as a new one.
+        known = {each.name: f for each, f in self._slowdowns.items() if not each.is_lost}
         plan = await asyncio.to_thread(
-            plan_split, size, self._work, machines, num_stages, self.plan
+            plan_split, size, self._work, calibrated(machines, known), num_stages, self.plan
         )
-        return _Choice(plan, agents, {each.name: each.memory_bytes for each in machines})
+        return _Choice(plan, agents, _limits(machines), self._slowdowns)
 
     async def _wait_for_plan(self) -> _Choice:
         began_s, said = time.monotonic(), ""

@@ -23,7 +23,7 @@ from coterie.stages.training.codecs import decode, encode, gradient_codec
 from coterie.stages.training.state import GRADIENT, WEIGHT, packed, unpacked
 from coterie.stages.training.task import TrainedShard, optimizer_factory, split_task_type
 from coterie.stages.wire import Message
-from coterie.stages.worker import StageContext, command
+from coterie.stages.worker import StageContext, command, side_command
 from coterie.training.shard_optimizer import set_hyperparameters, whole_optimizer
 from coterie.transport.data.stage_passes import StagePasses
 from coterie.types import Layout
@@ -41,7 +41,7 @@ def _of_current_plan(method: Command) -> Command:
         began_s = time.perf_counter()
         with releasing_above(stage.target_bytes) if stage.target_bytes else nullcontext():
             response = method(stage, request) or Message()
-        response.values["compute_s"] = time.perf_counter() - began_s
+        response.values["compute_s"] = (time.perf_counter() - began_s) / stage.duty_fraction
         return response
 
     return command(checked)
@@ -57,6 +57,8 @@ class _Held:
     optimizer: Optimizer
     recomputes: bool
     passes: StagePasses = field(default_factory=StagePasses)
+    snapshot: dict[tuple[str, str], Tensor] = field(default_factory=dict)  # by parameter and key
+    is_snapshot_copied: bool = False
 
 
 class TrainingStage:
@@ -71,6 +73,7 @@ class TrainingStage:
         self._task_type.import_libraries(self._job)
         self.version: int | None = None
         self.target_bytes = 0  # of resident memory, if the shard is on the CPU
+        self.duty_fraction = context.duty.fraction  # A throttled agent rests after each command.
 
     @command
     def load(self, request: Message) -> None:
@@ -205,6 +208,8 @@ class TrainingStage:
     def step(self, request: Message) -> None:
         """Scale the gradients, and take an optimizer step with the given hyperparameters."""
         assert not self._held.passes, "a backward pass is missing"
+        if not self._held.is_snapshot_copied:  # A late read must fail, and not mix two steps.
+            self._held.snapshot = {}
         if (scale := request.values["scale"]) != 1:
             for gradient in self._gradients():
                 gradient.mul_(scale)
@@ -226,6 +231,9 @@ class TrainingStage:
     @_of_current_plan
     def describe(self, request: Message) -> Message:
         """List each parameter's tensors, and return the optimizer's values that are not tensors."""
+        return self._describe()
+
+    def _describe(self) -> Message:
         entries, plain = [], []
         for name in self._held.parameters:
             for key, value in self._values_of(name).items():
@@ -236,8 +244,35 @@ class TrainingStage:
         return Message({"entries": entries}, {"plain": packed(plain)})
 
     @_of_current_plan
+    def hold_state(self, request: Message) -> Message:
+        """Describe the state between two steps, and keep it or a copy of it for `read`."""
+        held, described = self._held, self._describe()
+        entries = [each for each in described.values["entries"] if each[1] != GRADIENT]
+        held.snapshot, held.is_snapshot_copied = {}, request.values["copies"]
+        for name, key, _ in entries:
+            value = self._values_of(name)[key]
+            held.snapshot[name, key] = value.clone() if held.is_snapshot_copied else value
+        return Message({"entries": entries}, described.tensors)
+
+    @side_command
     def read(self, request: Message) -> Message:
-        """Return slices of flattened tensors. A missing gradient counts as zero."""
+        """Return slices of the flattened tensors that `hold_state` has kept."""
+        if request.values["version"] != self.version or not (snapshot := self._held.snapshot):
+            raise Aborted("the command belongs to an earlier snapshot")
+        tensors = {
+            str(number): snapshot[name, key].reshape(-1)[start:stop]
+            for number, (name, key, _, start, stop) in enumerate(request.values["slices"])
+        }
+        return Message(tensors=tensors)
+
+    @_of_current_plan
+    def release_state(self, request: Message) -> None:
+        """Free what `hold_state` has kept."""
+        self._held.snapshot = {}
+
+    @_of_current_plan
+    def read_gradient(self, request: Message) -> Message:
+        """Return slices of flattened gradients. A missing gradient counts as zero."""
         tensors = {}
         for number, (name, key, _, start, stop) in enumerate(request.values["slices"]):
             value = self._values_of(name)[key]

@@ -25,6 +25,7 @@ from coterie.types import BYTES_PER_VALUE
 
 WEIGHT, GRADIENT = ".weight", ".gradient"  # Any other key names a part of the optimizer's state.
 MESSAGE_VALUES = 1 << 20
+BACKGROUND_VALUES = 1 << 18  # in a message behind which activations may have to wait
 
 
 class Slice(NamedTuple):
@@ -54,9 +55,10 @@ def unpacked(data: Tensor) -> Any:
     return unpack_state(data.numpy().tobytes())
 
 
-async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState) -> Transfer:
-    """Add a stage's trained weights and optimizer state to `state`."""
-    described = await stage.call("describe")
+async def save_stage(
+    stage: RemoteStage, described: Message, shard_number: int, state: ShardedState, is_urgent: bool
+) -> Transfer:
+    """Add what a stage holds to `state`. Only an urgent transfer fills the link."""
     for name, key, value in unpacked(described.tensors["plain"]):
         state.add_optimizer_value(name, key, value)
     incomplete: dict[tuple[str, str], Tensor] = {}
@@ -83,8 +85,9 @@ async def save_stage(stage: RemoteStage, shard_number: int, state: ShardedState)
         await asyncio.to_thread(store, read[0], read[1].tensors.values())
 
     began_s = time.perf_counter()
-    async with Window(stage.agent.window_bytes, receive) as window:
-        for slices in _messages(e for e in described.values["entries"] if e[1] != GRADIENT):
+    max_values = MESSAGE_VALUES if is_urgent else min(MESSAGE_VALUES, BACKGROUND_VALUES)
+    async with Window(stage.agent.window_bytes if is_urgent else 0, receive) as window:
+        for slices in _messages(described.values["entries"], max_values):
             await window.add(read(slices), _size_bytes(slices))
     return Transfer(num_bytes, time.perf_counter() - began_s)
 
@@ -109,7 +112,7 @@ async def restore_stage(stage: RemoteStage, state: ShardedState) -> None:
         value = opened.pop((name, key)) if stop == math.prod(shape) else opened[name, key]
         return value.reshape(-1)[start:stop].clone()
 
-    messages = _messages(read_entries())
+    messages = _messages(read_entries(), MESSAGE_VALUES)
     async with Window[Message](stage.agent.window_bytes) as window:
         while slices := await asyncio.to_thread(lambda: next(messages, None)):
             tensors = {str(number): take(*each) for number, each in enumerate(slices)}
@@ -123,14 +126,14 @@ async def sum_gradients(replicas: Sequence[RemoteStage]) -> None:
     entries = {e[0]: e for each in described for e in each.values["entries"] if e[1] == GRADIENT}
 
     async def add_up(values: Mapping[str, Any]) -> None:
-        total, *others = await run_all([stage.call("read", values) for stage in replicas])
+        total, *others = await run_all([stage.call("read_gradient", values) for stage in replicas])
         for other in others:
             for number, flat in other.tensors.items():
                 total.tensors[number] += flat
         await run_all([stage.call("write", values, total.tensors) for stage in replicas])
 
     async with Window[None](max(stage.agent.window_bytes for stage in replicas)) as window:
-        for slices in _messages(entries.values()):
+        for slices in _messages(entries.values(), MESSAGE_VALUES):
             await window.add(add_up({"slices": slices}), _size_bytes(slices))
 
 
@@ -138,15 +141,17 @@ def _size_bytes(slices: Sequence[Slice]) -> int:
     return BYTES_PER_VALUE * sum(each.stop - each.start for each in slices)
 
 
-def _messages(entries: Iterable[tuple[str, str, Sequence[int]]]) -> Iterator[list[Slice]]:
+def _messages(
+    entries: Iterable[tuple[str, str, Sequence[int]]], max_values: int
+) -> Iterator[list[Slice]]:
     """Divide tensors, given by parameter, key and shape, into the slices of successive messages."""
     slices, num_values = [], 0
     for name, key, shape in entries:
         size = math.prod(shape)
-        for start in range(0, max(1, size), MESSAGE_VALUES):
-            slices.append(Slice(name, key, shape, start, min(size, start + MESSAGE_VALUES)))
+        for start in range(0, max(1, size), max_values):
+            slices.append(Slice(name, key, shape, start, min(size, start + max_values)))
             # Counting the whole tensor sends the end of a large one before the next one is read.
-            if (num_values := num_values + size) >= MESSAGE_VALUES:
+            if (num_values := num_values + size) >= max_values:
                 yield slices
                 slices, num_values = [], 0
     if slices:

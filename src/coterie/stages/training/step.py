@@ -1,9 +1,9 @@
 """Runs the micro-batches of a step through the pipelines of a split model.
 
 Each micro-batch is a chain of commands that carries its activations from stage to stage, and its
-gradients back. A stage admits a limited number of them and runs backward passes first, which gives
-the 1F1B schedule (Narayanan et al. 2021). Transfers overlap with the computation of other
-micro-batches.
+gradients back. A stage runs ahead as far as its memory allows, and then admits a micro-batch after
+each backward pass, which gives the 1F1B schedule (Narayanan et al. 2021). Transfers overlap with
+the computation of other micro-batches.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.model_split import max_in_flight
 from coterie.stages.chain import Hop, run_chain
 from coterie.stages.concurrency import run_all
 from coterie.stages.routes import Routes
@@ -28,7 +27,8 @@ from coterie.stages.training.task import StageBatch
 from coterie.stages.wire import Message, Tickets
 
 # Lower priorities run first. Embeddings are cheap, and the first stage waits for them.
-EMBED, BACKWARD, FORWARD = range(3)
+# Forward passes feed the later stages, and leave backward passes to fill the end of a step.
+EMBED, FORWARD, BACKWARD = range(3)
 NUM_EMBEDDED_AHEAD = 2
 CLIP_EPSILON = 1e-6  # as in `clip_grad_norm_`
 
@@ -133,9 +133,8 @@ class _Schedule:
     ) -> None:
         *self._earlier, self._last = stages
         self._routes, self._trains_embedding = routes, trains_embedding
-        num_earlier = len(self._earlier)
-        self._slots = [asyncio.Semaphore(max_in_flight(n)) for n in range(num_earlier, 0, -1)]
-        self._started = asyncio.Semaphore(max_in_flight(num_earlier) + NUM_EMBEDDED_AHEAD)
+        self._slots = [asyncio.Semaphore(each.planned.num_in_flight) for each in self._earlier]
+        self._started = asyncio.Semaphore(stages[0].planned.num_in_flight + NUM_EMBEDDED_AHEAD)
 
     async def run(self, batch: StageBatch, values: Mapping[str, Any]) -> float:
         """Return a micro-batch's part of the loss, after its backward pass if there is one."""
@@ -153,6 +152,8 @@ class _Schedule:
             hops.append(replace(hop, admit=slots.acquire) if values["trains"] else hop)
         hops.append(_hop(last, "loss", Message(values, labels), FORWARD))
         if values["trains"]:
+            for stage in (*self._earlier, last):
+                stage.num_tokens += len(batch.inputs)
             for stage, slots in zip(self._earlier[::-1], self._slots[::-1], strict=True):
                 hops.append(_hop(stage, "backward", Message(values), BACKWARD, slots))
         if self._trains_embedding and self._earlier:
@@ -187,6 +188,8 @@ def _hop(
     async def call(previous: Message, tickets: Tickets | None) -> Message:
         whole = request.after(previous)
         response = await stage.call(name, whole.values, whole.tensors, priority, tickets)
+        if request.values["trains"]:
+            stage.passes_s += response.values["compute_s"]
         if slots is not None:
             slots.release()
         return response
