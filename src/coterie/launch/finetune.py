@@ -17,6 +17,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
+from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
@@ -175,6 +176,7 @@ def default_learning_rate(width: int | None, has_lora: bool) -> float:
 def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
     """Return the model's configuration and tokenizer, without loading its weights."""
     path = root / spec.model
+    refuse_gguf(spec.model, path)
     if path.is_file():
         raise JobError(
             f"{spec.model} is a file, but the model must be a folder or a name on the Hugging Face "

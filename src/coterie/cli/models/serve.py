@@ -118,12 +118,13 @@ def _check_options(options: ServeOptions, num_sources: int) -> None:
 
 
 def _has_weights(source: str, step: str, runs: Path) -> bool:
+    from coterie.data.pretrained.gguf_files import UnusableFileError
     from coterie.serving.loading import source as sources
 
     try:
         found = sources.Source.find(source, runs)
-    except JobError:
-        if is_run(source, runs):  # Waiting would not fix this error.
+    except JobError as error:
+        if is_run(source, runs) or isinstance(error, UnusableFileError):  # Waiting cannot help.
             raise
         return False
     return bool(found.newest_version(step))

@@ -15,6 +15,10 @@ MAGIC, SUFFIX = b"GGUF", ".gguf"
 PART = re.compile(r"-\d{5}-of-(\d{5})(?=\.gguf$)", re.IGNORECASE)
 
 
+class UnusableFileError(JobError):
+    """A GGUF file that is complete, but that cannot be run."""
+
+
 def is_gguf(source: str | Path) -> bool:
     """Check whether a source has the suffix or, like the files of Ollama, the content of GGUF."""
     path = os.path.expanduser(source)

@@ -15,10 +15,11 @@ from typing import Any
 
 import torch
 
+from coterie.data.pretrained.gguf_files import UnusableFileError
 from coterie.data.pretrained.model_files import CONFIG_FILE, INDEX_FILE
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import TensorInfo, bytes_of, file_header
-from coterie.errors import CoterieError, JobError, format_size, quoted
+from coterie.errors import CoterieError, format_size, quoted
 from coterie.llm.gguf.architectures import ARCHITECTURES, model_config
 from coterie.llm.gguf.blocks import rounded_bits
 from coterie.llm.gguf.file import GgufFile, UnsupportedError
@@ -62,9 +63,11 @@ class Conversion:
         except CoterieError:
             raise
         except UnsupportedError as error:
-            raise JobError(f"{name} is not supported, because it has {error}. {REMEDY}") from None
+            raise UnusableFileError(
+                f"{name} is not supported, because it has {error}. {REMEDY}"
+            ) from None
         except Exception as error:  # The libraries' checks raise many types, even plain Exception.
-            raise JobError(
+            raise UnusableFileError(
                 f"The settings of {name} are not valid ({quoted(error):.200}). {REMEDY}"
             ) from error
 
@@ -146,7 +149,7 @@ class Conversion:
                 for name, values in chunk.items():
                     assert values.dtype == self.index[name].dtype
                     if values.is_floating_point() and not values.abs().max().isfinite():
-                        raise JobError(
+                        raise UnusableFileError(
                             f"{self.name} is damaged, because {name} has values that are not "
                             "finite. Download it again."
                         )
@@ -159,7 +162,7 @@ class Conversion:
 def _check_contents(name: str, file: Settings) -> None:
     kind = "mmproj" if file.architecture == "clip" else file.get("general.type")
     if kind in OTHER_CONTENTS:
-        raise JobError(f"{name} holds {OTHER_CONTENTS[kind]}.")
+        raise UnusableFileError(f"{name} holds {OTHER_CONTENTS[kind]}.")
     if file.architecture not in ARCHITECTURES:
         known = ", ".join(ARCHITECTURES)
         raise UnsupportedError(f"the architecture {file.architecture!r} instead of one of {known}")
