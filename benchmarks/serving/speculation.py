@@ -1,7 +1,7 @@
 """Compare speculative with plain decoding, for a model that is split over slow links. Needs root.
 
-Each side has its own server and agents, and the sides take turns. Any two hosts are one round trip
-apart, and each may use all cores. With `--stages 0`, each server holds the whole model.
+The sides take turns on the same server and agents. Any two hosts are one round trip apart, and each
+may use all cores. With `--stages 0`, the server holds the whole model.
 
 One client asks for a corrected or changed copy of a text, or for free text. Each repeat has another
 prompt. Tokens per second are counted from the first token to the last.
@@ -10,7 +10,9 @@ prompt. Tokens per second are counted from the first token to the last.
 from __future__ import annotations
 
 import argparse
+import itertools
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -56,58 +58,56 @@ PROMPTS = {
 }
 
 
-def start(bed: Bed, side: str, folder: Path, args: argparse.Namespace) -> Server:
-    options = ["--bits", str(args.bits)] if args.bits else []
-    if side == "plain":
-        options.append("--no-speculation")
-    elif args.draft:
-        options += ["--draft", str(model_folder(args.draft))]
-    server = Server(bed, side, model_folder(args.model), folder, args.stages, options)
-    for name in agent_names(side, args):
+def start(bed: Bed, agents: list[str], switch: Path, args: argparse.Namespace) -> Server:
+    serve = [sys.executable, "-m", "benchmarks.serving.switched_server", str(switch), "serve"]
+    serve += ["--bits", str(args.bits)] if args.bits else []
+    serve += ["--draft", str(model_folder(args.draft))] if args.draft else []
+    server = Server(bed, "server", model_folder(args.model), switch.parent, len(agents), serve)
+    for name in agents:
         command = [*COTERIE, *server.join_arguments(name, args.memory)]
         bed.run(name, command, ALL_CORES, subprocess.DEVNULL)
-    if args.stages:  # The agents measure their speed, so the other side must not start yet.
+    if agents:
         progress(server.wait_for("The plan is .*"))
     return server
 
 
-def agent_names(side: str, args: argparse.Namespace) -> list[str]:
-    return [f"{side}-{number}" for number in range(args.stages)]
-
-
-def compare(plain: Server, fast: Server, turn: int, args: argparse.Namespace) -> Row:
-    before = {name: fast.metric(f"coterie_{name}_tokens_total") for name in COUNTERS}
-    order = (plain, fast)[:: -1 if turn % 2 else 1]
-    responses = {server: server.stream(args.tokens, args.temperature) for server in order}
-    if any(len(each.tokens) != args.tokens for each in responses.values()):
-        raise SystemExit(f"A response has ended before its {args.tokens} tokens.")
-    progress(repr("".join(responses[fast].tokens)))
+def compare(server: Server, switch: Path, turn: int, num_tokens: int, temperature: float) -> Row:
+    before = {name: server.metric(f"coterie_{name}_tokens_total") for name in COUNTERS}
+    responses = {}
+    for speculates in (False, True)[:: -1 if turn % 2 else 1]:
+        switch.unlink(missing_ok=True)
+        if speculates:
+            switch.touch()
+        responses[speculates] = server.stream(num_tokens, temperature)
+        if len(responses[speculates].tokens) != num_tokens:
+            raise SystemExit(f"A response has ended before its {num_tokens} tokens.")
+    plain, fast = responses[False], responses[True]
+    progress(repr("".join(fast.tokens)))
     return {
-        "plain tokens/s": responses[plain].tokens_per_s,
-        "speculative tokens/s": responses[fast].tokens_per_s,
-        "speed-up": responses[fast].tokens_per_s / responses[plain].tokens_per_s,
-        **{name: fast.metric(f"coterie_{name}_tokens_total") - n for name, n in before.items()},
-        "same tokens": responses[fast].tokens == responses[plain].tokens,
+        "plain tokens/s": plain.tokens_per_s,
+        "speculative tokens/s": fast.tokens_per_s,
+        "speed-up": fast.tokens_per_s / plain.tokens_per_s,
+        **{name: server.metric(f"coterie_{name}_tokens_total") - n for name, n in before.items()},
+        "same tokens": fast.tokens == plain.tokens,
     }
 
 
 def measure(args: argparse.Namespace, folder: Path) -> Iterator[Row]:
     tokenizer = transformers.AutoTokenizer.from_pretrained(model_folder(args.model))
-    sides = ("plain", "fast")
-    names = [name for side in sides for name in (side, *agent_names(side, args))]
-    hosts = [Host(name, mbit=args.mbit, delay_s=args.round_trip_ms / 4000) for name in names]
-    with isolated_bed(hosts) as bed:
-        plain, fast = (start(bed, side, folder, args) for side in sides)
+    agents, switch = [f"agent-{number}" for number in range(args.stages)], folder / "speculates"
+    link = {"mbit": args.mbit, "delay_s": args.round_trip_ms / 4000}
+    with isolated_bed([Host(name, **link) for name in ("server", *agents)]) as bed:
+        server = start(bed, agents, switch, args)
         with bed.inside():
-            for server in (plain, fast):
-                server.stream(WARM_UP_TOKENS)
-            for turn in range(args.repeats):
-                for task in args.tasks:
-                    text = PROMPTS[task][turn % len(PROMPTS[task])]
-                    plain.prompt = fast.prompt = tokenizer.apply_chat_template(
-                        [{"role": "user", "content": text}], add_generation_prompt=True
-                    )["input_ids"]
-                    yield {"task": task, **compare(plain, fast, turn, args)}
+            switch.touch()
+            server.stream(WARM_UP_TOKENS)
+            for turn, task in itertools.product(range(args.repeats), args.tasks):
+                text = PROMPTS[task][turn % len(PROMPTS[task])]
+                server.prompt = tokenizer.apply_chat_template(
+                    [{"role": "user", "content": text}], add_generation_prompt=True
+                )["input_ids"]
+                num_tokens = args.editing_tokens if task == "editing" else args.free_tokens
+                yield {"task": task, **compare(server, switch, turn, num_tokens, args.temperature)}
 
 
 def main() -> None:
@@ -120,7 +120,8 @@ def main() -> None:
     parser.add_argument("--memory", type=parse_size, default="2.5GB", help="of each agent")
     parser.add_argument("--round-trip-ms", type=float, default=40)
     parser.add_argument("--mbit", type=float, default=100)
-    parser.add_argument("--tokens", type=int, default=96, help="the length of each response")
+    parser.add_argument("--editing-tokens", type=int, default=96, help="the length of a response")
+    parser.add_argument("--free-tokens", type=int, default=96, help="the same for free text")
     parser.add_argument("--temperature", type=float, default=0)
     parser.add_argument("--repeats", type=int, default=3)
     args = parser.parse_args()

@@ -77,7 +77,7 @@ class Server:
         model: Path,
         folder: Path,
         num_stages: int = 0,
-        options: Sequence[str] = ("--no-speculation",),
+        serve: Sequence[str] = (*COTERIE, "serve", "--no-speculation"),
     ) -> None:
         import transformers
 
@@ -87,7 +87,7 @@ class Server:
         self._address, self._runs = bed.address_of(host), folder / host
         self._token = Access.choose("", folder / "token").token
         self._output = folder / f"{host}.log"
-        command = [*COTERIE, "serve", model, "--name", "model", "--runs", self._runs, *options]
+        command = [*serve, model, "--name", "model", "--runs", self._runs]
         command += ["--host", self._address, "--port", 0, "--token-file", folder / "token"]
         if num_stages:
             command += ["--agents", 0, "--stages", num_stages, "--listen", f"{self._address}:0"]
