@@ -6,9 +6,9 @@ read the same prompts and choose tokens greedily, without HTTP, speculation or a
 The peer is the package llama-cpp-python, which pip compiles for this CPU. `--gguf` names the files
 from llama.cpp's converter and quantizer, with {} in place of F16, Q8_0 and Q4_0.
 
-The limit is the rate at which this machine can read the bytes of the GGUF file from memory. Coterie's
-memory is what its process gains by loading the model and generating a token, including ONNX Runtime
-and the tokenizer. For llama.cpp, only the size of the file is counted.
+The limit is the rate at which this machine can read the bytes of the GGUF file from memory.
+Coterie's memory is what its process gains by loading the model and generating a token, including
+ONNX Runtime and the tokenizer. For llama.cpp, only the size of the file is counted.
 """
 
 from __future__ import annotations

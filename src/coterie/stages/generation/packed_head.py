@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.llm.frozen import FrozenWeight
-from coterie.llm.generation.linear import FastLinear, LinearWeights, slice_rows
+from coterie.llm.generation.linear import FastLinear, LinearWeights, linear_weights, slice_rows
 from coterie.machine.memory_limit import release_freed_memory
 
 ReadRows = Callable[[slice], Tensor]
@@ -25,7 +25,7 @@ def pack_head(model: Any, weights: TensorFiles) -> None:
     """Replace a plain head by a packed one, if the files hold it in 16 bits under its own name."""
     head, embeddings = model.get_output_embeddings(), model.get_input_embeddings()
     is_plain = type(head) is nn.Linear and isinstance(embeddings, nn.Embedding)
-    if not is_plain or not isinstance(head.weight, FrozenWeight):
+    if not is_plain or not isinstance(head.weight, FrozenWeight) or not linear_weights(head):
         return
     parameters = model.named_parameters(remove_duplicate=False)
     names = [name for name, each in parameters if each is head.weight and name in weights.index]

@@ -1,0 +1,224 @@
+"""The CPU's kernels compute what the expanded matrices do, and keep requests apart."""
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from coterie.data.pretrained.weights import open_weights
+from coterie.errors import JobError
+from coterie.llm.frozen import frozen_weight
+from coterie.llm.generation import block_graph, cpu_kernels
+from coterie.llm.generation.engine import Engine, EngineOptions
+from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.generation.scheduler import Allocate, Batch, Chunk
+from coterie.llm.integer_rounding import round_matrix
+from coterie.llm.kernels import graph, packed_matrix, product
+from coterie.stages.generation.shard_runner import choose_shard_runner
+from tests.libraries import families
+from tests.libraries.test_bits import FAMILIES, WIDE, load, logits
+from tests.libraries.test_generation import run_together, words
+from tests.libraries.test_generation_paths import random_tokens, respond
+from tests.libraries.test_shards import TOKENS, built, saved
+
+GROUPED = WIDE | {"num_attention_heads": 4, "num_key_value_heads": 2, "num_hidden_layers": 2}
+LONG = {"max_position_embeddings": 256}
+WINDOW = {"sliding_window": 20, "use_sliding_window": True, "max_window_layers": 1}
+
+
+@pytest.fixture(autouse=True)
+def use_kernel(monkeypatch):
+    monkeypatch.setenv(product.VARIABLE, "int8")
+    return lambda name: monkeypatch.setenv(product.VARIABLE, name)
+
+
+@pytest.fixture
+def new_trials():
+    product._choose.cache_clear()
+    product._warn_once.cache_clear()
+    yield
+    product._choose.cache_clear()
+
+
+def normal(*shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(len(shape) + shape[0]))
+
+
+def packed(*matrices):
+    layers = [nn.Linear(1, 1, bias=False) for _ in matrices]
+    for layer, matrix in zip(layers, matrices, strict=True):
+        layer.weight = frozen_weight([matrix], matrix.shape, torch.empty(0))
+    packed_matrix.pack_matrices(layers)
+    return layers
+
+
+def start(model, max_batch_tokens=23, **options):
+    return Engine(model, words(), EngineOptions(max_batch_tokens=max_batch_tokens, **options))
+
+
+def num_compiled(model):
+    return len(cpu_kernels.integer_blocks(model.modules()))
+
+
+@pytest.mark.parametrize(("bits", "tolerance"), [(4, 0.1), (8, 0.01)])
+def test_rounding_keeps_rows_of_any_size(bits, tolerance):
+    weight = normal(5, 512) * torch.tensor([[0], [1e-9], [1], [1e6], [1]])
+    weight[4] = -3
+    assert product.is_close(round_matrix(weight, bits).dense(), weight, tolerance)
+    weight[2, 0] = torch.nan
+    assert round_matrix(weight, bits).dense()[2, 0].isnan()
+
+
+@pytest.mark.parametrize("has_offsets", [False, True])
+@pytest.mark.parametrize("width", [48, 96, 192, 384])
+@pytest.mark.parametrize("bits", [4, 8])
+def test_a_row_has_the_same_product_beside_any_others(bits, width, has_offsets):
+    matrix, rows = round_matrix(normal(301, width), bits), normal(7, width)
+    if has_offsets:
+        matrix = replace(matrix, scales=-matrix.scales.half(), offsets=matrix.scales.flip(0))
+    (layer,) = packed(matrix)
+    assert {each.name for each in packed_matrix.packed_kernels([layer])} == {"int8"}
+    alone = layer(rows[:1])
+    assert product.is_close(layer(rows), rows @ matrix.dense().T, 0.02)
+    rows[1:] *= 1e6
+    rows[2, 5] = torch.nan
+    assert layer(rows)[:1].equal(alone)
+    assert layer(rows).isnan().all(1).tolist() == [row == 2 for row in range(7)]
+    assert layer.weight.dense().equal(matrix.dense())
+
+
+def test_matrices_are_divided_among_sessions(monkeypatch, tmp_path):
+    monkeypatch.setattr(packed_matrix, "SESSION_BYTES", 9000)
+    (tmp_path / "file").touch()  # No temporary file can be written below it.
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "file"))
+    matrices = [round_matrix(normal(height, 64), 8) for height in (31, 32, 33, 401, 34)]
+    layers, rows = packed(*matrices), normal(3, 64)
+    assert len(layers[3].weight.matrices[0].parts) == 4
+    for layer, matrix in zip(layers, matrices, strict=True):
+        assert product.is_close(layer(rows), rows @ matrix.dense().T, 0.02)
+
+
+def test_a_kernel_that_is_wrong_or_missing_is_not_used(use_kernel, new_trials, monkeypatch, caplog):
+    use_kernel("")
+    monkeypatch.setitem(product.TOLERANCES, "int8", 1e-6)
+    assert product.kernel_for(round_matrix(normal(32, 64), 4)).name == "float32"
+    monkeypatch.setattr(graph, "import_onnxruntime", lambda: __import__("not_installed"))
+    (layer,) = packed(matrix := round_matrix(normal(32, 64), 8))
+    torch.testing.assert_close(layer(normal(3, 64)), normal(3, 64) @ matrix.dense().T)
+    assert "Quantized weights are slow here" in caplog.text
+    use_kernel("fastest")
+    with pytest.raises(JobError, match="Set it to int8, float32 or portable"):
+        packed(matrix)
+
+
+@pytest.mark.parametrize(
+    ("family", "changes", "expected"),
+    [
+        ("llama", GROUPED | {"attention_bias": True, "mlp_bias": True}, (2, "packed")),
+        ("qwen3", GROUPED | WINDOW, (2, "packed")),
+        ("gpt2", FAMILIES["gpt2"], (0, "packed")),
+        ("gpt_oss", FAMILIES["gpt_oss"] | {"num_hidden_layers": 2}, (0, "lockstep")),
+    ],
+)
+def test_models_respond_as_with_expanded_weights(
+    family, changes, expected, use_kernel, tmp_path, monkeypatch
+):
+    use_kernel("float32")
+    saved(family, tmp_path, **changes | LONG)
+    engine, reference = start(load(tmp_path)), load(tmp_path)
+    assert (num_compiled(engine.module), engine.path) == expected
+    prompt = random_tokens(60, 0)
+    respond(engine, reference, [prompt], num_tokens=75)
+    respond(engine, reference, [(*prompt, 3), random_tokens(1, 1), random_tokens(30, 2)])
+    wanted = logits(reference)
+    monkeypatch.setattr("coterie.llm.integer_matrix.slice_length", None)  # Nothing is expanded.
+    torch.testing.assert_close(logits(engine.module), wanted, atol=1e-3, rtol=0)
+
+
+def with_lora(folder):
+    import peft
+
+    torch.manual_seed(0)
+    config = peft.LoraConfig(r=2, target_modules=["k_proj", "down_proj"], init_lora_weights=False)
+    return peft.get_peft_model(load(folder), config).eval()
+
+
+def test_an_adapter_is_compiled_unless_it_has_diverged(use_kernel, tmp_path):
+    use_kernel("float32")
+    saved("llama", tmp_path, **GROUPED)
+    engine = start(with_lora(tmp_path))
+    assert num_compiled(engine.module) == 2
+    respond(engine, with_lora(tmp_path), [random_tokens(9, 0), random_tokens(3, 1)])
+    use_kernel("int8")
+    diverged = with_lora(tmp_path)
+    layer = diverged.get_base_model().model.layers[1].self_attn.k_proj
+    layer.lora_B["default"].weight.detach()[0, 0] = torch.nan
+    with pytest.raises(JobError, match="finite"):
+        start(diverged)
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_batches_chunks_prefixes_and_drafts_change_no_bit(bits, tmp_path):
+    saved("llama", tmp_path, **GROUPED | LONG)
+    prompts = [random_tokens(9, 1) * 2, random_tokens(1, 2), random_tokens(31, 0) * 2]
+    requests = [
+        Request(each, Sampling(seed=0), 40, logprobs=0, ignore_eos=True) for each in prompts
+    ]
+    plain, busy = start(load(tmp_path, bits), 256, speculates=False), start(load(tmp_path, bits), 7)
+    responses = [
+        run_together(engine, requests[first:])[-1]
+        for engine, first in ((plain, 2), (busy, 0), (busy, 2))
+    ]
+    assert responses[2][0].num_cached_tokens > 0
+    assert len({tuple((o.token, o.logprob) for o in outputs) for outputs in responses}) == 1
+
+
+@pytest.mark.parametrize("fault", ["arithmetic", "window"])
+def test_a_compiled_block_that_differs_is_not_trusted(fault, use_kernel, tmp_path, monkeypatch):
+    use_kernel("float32")
+    saved("mistral", tmp_path, **GROUPED | LONG, sliding_window=20)
+    if fault == "window":
+        monkeypatch.setattr(cpu_kernels, "_window", lambda attention: None)
+    else:
+        monkeypatch.setattr(block_graph._Phases, "_norm", lambda self, rows, norm: rows)
+    respond(start(load(tmp_path)), load(tmp_path), [random_tokens(40, 0)])
+
+
+def test_shards_compute_what_the_whole_model_does(tmp_path):
+    source, _ = saved("llama", tmp_path, **GROUPED | {"num_hidden_layers": 3})
+    shards, tokens = built(source, bits=4, uses_integers=True), tuple(TOKENS.tolist())
+    choices = [choose_shard_runner(each, open_weights(source), lambda: 10**9) for each in shards]
+    assert sum(num_compiled(each.model) for each in shards) == 3
+    batch = Batch((Allocate(0, len(tokens), 0, 0),), (Chunk(0, 0, tokens, True),))
+    whole = start(load(tmp_path))._runner
+    with torch.inference_mode():
+        hidden = shards[-1].embed(TOKENS, torch.arange(len(tokens)))
+        for choice in choices:
+            hidden = choice.runner.run(batch, hidden)
+        assert shards[-1].logits(hidden[:, -1:]).equal(whole.run(batch))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", families.FAMILIES)
+def test_rounded_activations_keep_each_family_on_its_path(name, use_kernel, tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.llm.rounding_plan.MIN_SIDE", 16)
+    folder = families.save_family(name, tmp_path / "model", torch.float32)
+    fast = start(load(folder))
+    use_kernel("portable")
+    plain = start(load(folder))
+    assert (fast.path, fast.slow_path) == (plain.path, plain.slow_path)
+
+
+def test_telemetry_is_off_before_the_runtime_loads(tmp_path):
+    stand_in = (
+        "import os\nseen = os.environ['ORT_DISABLE_TELEMETRY']\ndisable_telemetry_events = int"
+    )
+    (tmp_path / "onnxruntime.py").write_text(stand_in)
+    code = "from coterie.machine.onnx_runtime import *; print(import_onnxruntime().seen)"
+    variables = {name: each for name, each in os.environ.items() if not name.startswith("ORT_")}
+    command = [sys.executable, "-c", code]
+    assert subprocess.check_output(command, cwd=tmp_path, env=variables, text=True) == "1\n"
