@@ -146,7 +146,7 @@ def measure(bits: int, windows: Prompts, args: argparse.Namespace) -> Iterator[R
     import torch
 
     gguf, spawn = args.gguf.format(FORMATS[bits]), multiprocessing.get_context("spawn")
-    own = (gguf, None) if args.same_file else (args.model, bits if bits < 16 else None)
+    own = (gguf, None) if args.same_file else (args.model, bits)
     starts = (Coterie, *own), (LlamaCpp, gguf, torch.get_num_threads())
     sides = [ProcessPoolExecutor(1, spawn, _start, each) for each in starts]
 

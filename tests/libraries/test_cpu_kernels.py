@@ -199,6 +199,7 @@ def test_shards_compute_what_the_whole_model_does(tmp_path):
         hidden = shards[-1].embed(TOKENS, torch.arange(len(tokens)))
         for choice in choices:
             hidden = choice.runner.run(batch, hidden)
+            choice.runner.run(batch, torch.zeros_like(hidden))  # It must not overwrite the output.
         assert shards[-1].logits(hidden[:, -1:]).equal(whole.run(batch))
 
 

@@ -6,19 +6,22 @@ therefore padded, so that they pass through the same kernels as those of a large
 
 from __future__ import annotations
 
-import functools
 import itertools
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from coterie.llm.generation.block_graph import INPUTS, IntegerLayer, compile_block
 from coterie.llm.generation.packed_runner import PackedBatch
-from coterie.llm.kernels.graph import share
+from coterie.llm.kernels.graph import Run
 
 MIN_QUERIES = 2
+MAX_KEPT_BUFFERS, MAX_KEPT_TOKENS = 6, 32
+
+_ZEROS = {name: torch.zeros(1, dtype=dtype, device="cpu") for name, dtype in INPUTS.items()}
+_TRUE = torch.ones(1, dtype=torch.bool, device="cpu")
 
 
 class IntegerBlock:
@@ -39,80 +42,97 @@ class IntegerBlock:
         self._attention.o_proj, block.mlp = nn.Identity(), None
 
     def __call__(self, hidden_BTH: Tensor, **options: Any) -> Tensor:
+        """Return the block's output. That of a packed batch is valid until the next batch."""
         batch: PackedBatch | None = options.get("packed_batch")
         if batch is None:
             return self._ordinary(hidden_BTH, options)
-        key = (self._min_rows, self.window)
-        if (work := batch.shared.get(key)) is None:
-            work = batch.shared[key] = self._prepare(hidden_BTH, batch, options)
-        if hidden_BTH is not work.result:
-            work.hidden.copy_(hidden_BTH)
-        graph, run = self._graph, self._graph.session.run_into
-        if not work.is_single:
-            run({graph.projected: work.projected}, work.projecting)
-        for (inputs, output), cache in zip(work.attending, batch.caches(self.layer), strict=True):
-            keys, values = map(share, cache)
-            name = graph.hidden if work.is_single else graph.attended
-            outputs = {name: output, graph.keys: keys, graph.values: values}
-            run(outputs, {**inputs, "keys": keys, "values": values})
-        if not work.is_single:
-            run({graph.hidden: work.finishing["hidden"]}, work.finishing)
-        result: Tensor = work.result
-        return result
+        buffers: _Buffers | None = batch.shared.get(key := (self._min_rows, self.window))
+        if buffers is None:
+            buffers = batch.shared[key] = self._buffers(batch, hidden_BTH.shape[2])
+            buffers.set_positions(batch.num_cached(self.layer), *options["position_embeddings"])
+        if hidden_BTH is not buffers.result:
+            buffers.hidden.copy_(hidden_BTH)
+        # Binding costs a tenth of a small model's step, so it is repeated only if a cache moves.
+        row, caches = batch.caches(self.layer)
+        places = [(each.data_ptr(), each.shape) for each in caches]
+        if (bound := buffers.bound.get(self)) is None or bound[0] != places:
+            runs = [*self._bind(buffers, [each[row] for each in caches])]
+            bound = buffers.bound[self] = places, runs
+        for run in bound[1]:
+            run()
+        return buffers.result
+
+    def _buffers(self, batch: PackedBatch, width: int) -> _Buffers:
+        """Return the buffers of a recent batch with chunks of the same sizes, or new ones."""
+        key, widths = (self._min_rows, self.window, *batch.sizes), self._widths
+        buffers: _Buffers = batch.recent.pop(key, None) or _Buffers(
+            batch.sizes, self._min_rows, (width, sum(widths), widths[0]), self._attention.head_dim
+        )
+        if batch.num_tokens <= MAX_KEPT_TOKENS:
+            batch.recent[key] = buffers
+        if len(batch.recent) > MAX_KEPT_BUFFERS:
+            del batch.recent[next(iter(batch.recent))]
+        return buffers
+
+    def _bind(self, buffers: _Buffers, caches: Sequence[Tensor]) -> Iterator[Run]:
+        graph, hidden, is_single = self._graph, buffers.hidden, len(caches) == 1
+        if not is_single:
+            yield self._projection(hidden, buffers.projected)
+        for (own, inputs), cache in zip(buffers.chunks, caches, strict=True):
+            keys, values = cache.chunk(2, 1)
+            outputs = {graph.keys: keys, graph.values: values}
+            if is_single:
+                outputs[graph.hidden] = hidden
+                common = _inputs("projects", "attends", "finishes", hidden=hidden)
+            else:
+                outputs[graph.attended] = buffers.attended[:, own]
+                common = _inputs("attends", given=buffers.projected[:, own])
+            yield graph.session.bind(outputs, common | inputs | {"keys": keys, "values": values})
+        if not is_single:
+            yield self._finish(hidden, buffers.attended)
+
+    def _projection(self, hidden: Tensor, projected: Tensor) -> Run:
+        inputs = _inputs("projects", hidden=hidden)
+        return self._graph.session.bind({self._graph.projected: projected}, inputs)
+
+    def _finish(self, hidden: Tensor, attended: Tensor) -> Run:
+        inputs = _inputs("finishes", hidden=hidden, given=attended)
+        return self._graph.session.bind({self._graph.hidden: hidden}, inputs)
 
     def _ordinary(self, hidden_BTH: Tensor, options: Mapping[str, Any]) -> Tensor:
-        graph, rows = self._graph, hidden_BTH.shape[:2]
-        hidden = share(_as_one_row(hidden_BTH))
-        projected = hidden_BTH.new_empty(1, rows.numel(), sum(self._widths))
-        graph.session.run_into(
-            {graph.projected: share(projected)}, _inputs("projects", hidden=hidden)
-        )
-        attended = self._attention(hidden_states=projected.view(*rows, -1), **options)[0]
-        inputs = _inputs("finishes", hidden=hidden, given=share(_as_one_row(attended)))
-        result = hidden_BTH.new_empty(hidden_BTH.shape)
-        graph.session.run_into({graph.hidden: share(_as_one_row(result))}, inputs)
-        return result
-
-    def _prepare(self, hidden_1TH: Tensor, batch: PackedBatch, options: Mapping[str, Any]) -> _Work:
-        num_rows, spans = max(batch.num_tokens, self._min_rows), batch.spans(self.layer)
-        hidden, projected, attended = (
-            hidden_1TH.new_empty(1, num_rows, width)
-            for width in (hidden_1TH.shape[2], sum(self._widths), self._widths[0])
-        )
-        shared, attending, start = share(hidden), [], 0
-        for num_cached, size in spans:
-            own, start = slice(start, start + size), start + size
-            angles = [each[:, own] for each in options["position_embeddings"]]
-            if len(spans) == 1:
-                inputs = _inputs("projects", "attends", "finishes", hidden=shared)
-                attending.append((inputs | _sequence(num_cached, angles, num_rows), shared))
-            else:
-                inputs = _inputs("attends", given=share(projected[:, own]))
-                inputs |= _sequence(num_cached, angles, size)
-                attending.append((inputs, share(attended[:, own])))
-        return _Work(
-            hidden,
-            hidden[:, : batch.num_tokens],
-            share(projected),
-            _inputs("projects", hidden=shared),
-            attending,
-            _inputs("finishes", hidden=shared, given=share(attended)),
-        )
+        hidden = hidden_BTH.detach().clone(memory_format=torch.contiguous_format)
+        projected = hidden.new_empty(*hidden.shape[:2], sum(self._widths))
+        self._projection(hidden, projected)()
+        attended = self._attention(hidden_states=projected, **options)[0].contiguous()
+        self._finish(hidden, attended)()
+        return hidden
 
 
-class _Work(NamedTuple):
-    """The buffers and inputs of one forward pass, which all of its blocks use in turn."""
+class _Buffers:
+    """The tensors in which all blocks compute a batch. Padding repeats a chunk's last token."""
 
-    hidden: Tensor
-    result: Tensor  # `hidden` without its padding
-    projected: Any
-    projecting: dict[str, Any]
-    attending: list[tuple[dict[str, Any], Any]]  # the inputs and the output for each sequence
-    finishing: dict[str, Any]
+    def __init__(
+        self, sizes: Sequence[int], min_rows: int, widths: Sequence[int], head_size: int
+    ) -> None:
+        num_rows = max(sum(sizes), min_rows)
+        self.hidden, self.projected, self.attended = (torch.empty(1, num_rows, w) for w in widths)
+        self.result = self.hidden[:, : sum(sizes)]
+        self.bound: dict[IntegerBlock, tuple[object, list[Run]]] = {}
+        self.chunks: list[tuple[slice, dict[str, Tensor]]] = []
+        for end, size in zip(itertools.accumulate(sizes), sizes, strict=True):
+            rows = torch.arange(max(size, MIN_QUERIES)).clamp_(max=size - 1)
+            inputs = {"rows": rows, "kept": rows[: num_rows if len(sizes) == 1 else size]}
+            inputs["cos"], inputs["sin"] = torch.empty(2, 1, len(rows), head_size // 2)
+            inputs["last"], inputs["length"] = torch.empty(2, 1, dtype=torch.int32)
+            self.chunks.append((slice(end - size, end), inputs))
 
-    @property
-    def is_single(self) -> bool:
-        return len(self.attending) == 1
+    def set_positions(self, num_cached: Sequence[int], cos_1TD: Tensor, sin_1TD: Tensor) -> None:
+        for (own, inputs), start in zip(self.chunks, num_cached, strict=True):
+            _, num_rows, width = inputs["cos"].shape
+            inputs["cos"].copy_(cos_1TD[:, own, :width])
+            inputs["sin"].copy_(sin_1TD[:, own, :width])
+            inputs["last"].fill_(start + num_rows - 1)
+            inputs["length"].fill_(start + num_rows)
 
 
 class _Columns(nn.Module):
@@ -126,25 +146,6 @@ class _Columns(nn.Module):
         return projected[..., self._columns].contiguous()
 
 
-def _sequence(num_cached: int, angles: list[Tensor], num_kept: int) -> dict[str, Any]:
-    """Return the inputs with which a chunk attends. Padding repeats its last token."""
-    _, size, head_size = angles[0].shape
-    rows = torch.arange(max(size, MIN_QUERIES)).clamp_(max=size - 1)
-    cos, sin = (each[..., : head_size // 2].index_select(1, rows) for each in angles)
-    length = torch.tensor([num_cached + len(rows)], dtype=torch.int32)
-    inputs = {"rows": rows, "kept": rows[:num_kept], "cos": cos, "sin": sin}
-    return {n: share(each) for n, each in {**inputs, "last": length - 1, "length": length}.items()}
-
-
-def _inputs(*phases: str, **values: Any) -> dict[str, Any]:
-    return _placeholders(phases) | values
-
-
-@functools.cache
-def _placeholders(phases: tuple[str, ...]) -> dict[str, Any]:
+def _inputs(*phases: str, **values: Tensor) -> dict[str, Tensor]:
     """Switch on some phases. A session needs all inputs, also those that it does not read."""
-    return {n: share(torch.tensor([n in phases], dtype=dtype)) for n, dtype in INPUTS.items()}
-
-
-def _as_one_row(values_BTW: Tensor) -> Tensor:
-    return values_BTW.detach().contiguous().view(1, -1, values_BTW.shape[2])
+    return _ZEROS | dict.fromkeys(phases, _TRUE) | values

@@ -48,6 +48,7 @@ class PackedRunner:
         # Given a mask with four dimensions, the model does not spend time on building its own.
         self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=part.device)
         self._like = torch.empty(0, dtype=part.dtype, device=part.device)
+        self._recent: dict[object, Any] = {}
         groups: dict[object, list[int]] = {}
         for index, layer in layers.items():
             groups.setdefault(index if release_memory else layer, []).append(index)
@@ -68,7 +69,7 @@ class PackedRunner:
                 self._release_memory()
         packed: PackedBatch | DeviceBatch
         if self._like.is_cpu:
-            packed = PackedBatch(batch.chunks, self._caches)
+            packed = PackedBatch(batch.chunks, self._caches, self._recent)
         else:
             packed = DeviceBatch(batch.chunks, self._caches, self._like)
         return self._part.forward_packed(
@@ -96,23 +97,26 @@ def _cache_size(layer: Attention) -> CacheSize:
 class PackedBatch:
     """The chunks of one forward pass on the CPU, which the model hands to each of its layers."""
 
-    def __init__(self, chunks: Sequence[Chunk], caches: Sequence[KvCaches]) -> None:
+    def __init__(
+        self, chunks: Sequence[Chunk], caches: Sequence[KvCaches], recent: dict[object, Any]
+    ) -> None:
+        self.recent = recent  # what fused blocks keep for later batches
         self._layers: dict[int, tuple[int, list[_CachedChunk]]] = {}
         for each in caches:
             cached = [_CachedChunk(chunk, each) for chunk in chunks]
             self._layers.update((layer, (row, cached)) for row, layer in enumerate(each.layers))
-        self._sizes = [len(chunk.tokens) for chunk in chunks]
-        self.num_tokens = sum(self._sizes)
+        self.sizes = [len(chunk.tokens) for chunk in chunks]
+        self.num_tokens = sum(self.sizes)
         self.shared: dict[object, Any] = {}  # what fused blocks compute once for all of them
 
-    def spans(self, layer: int) -> list[tuple[int, int]]:
-        """Return the numbers of each chunk's earlier tokens in a layer's cache, and of its own."""
-        return [chunk.span for chunk in self._layers[layer][1]]
+    def num_cached(self, layer: int) -> list[int]:
+        """Return how many tokens precede each chunk in the tensor of a layer's cache."""
+        return [chunk.start - chunk.held.first for chunk in self._layers[layer][1]]
 
-    def caches(self, layer: int) -> list[Sequence[Tensor]]:
-        """Return each chunk's whole tensors of keys and values, for a block that attends itself."""
+    def caches(self, layer: int) -> tuple[int, list[Tensor]]:
+        """Return a layer's row and each chunk's whole cache, for a block that attends by itself."""
         row, chunks = self._layers[layer]
-        return [chunk.whole[2 * row : 2 * row + 2] for chunk in chunks]
+        return row, [chunk.held.tensor for chunk in chunks]
 
     def attend(self, layer: int, query: Tensor, new: Tensor, scale: float | None) -> Tensor:
         """Cache the new keys and values, and return an output of (1, tokens, heads, head size).
@@ -126,7 +130,7 @@ class PackedBatch:
         row, chunks = self._layers.pop(layer)  # Masks are freed after their last layer.
         if len(chunks) == 1:
             return chunks[0].attend(row, query, new, scale)
-        queries, news = query.split_with_sizes(self._sizes, 2), new.split_with_sizes(self._sizes, 2)
+        queries, news = query.split_with_sizes(self.sizes, 2), new.split_with_sizes(self.sizes, 2)
         parts = zip(chunks, queries, news, strict=True)
         return torch.cat([chunk.attend(row, q, kv, scale) for chunk, q, kv in parts], 1)
 
@@ -137,21 +141,15 @@ class _CachedChunk:
     def __init__(self, chunk: Chunk, caches: KvCaches) -> None:
         held, self._size = caches.room_for(chunk), len(chunk.tokens)
         end = chunk.start + self._size
-        self._held, self.span = held, (chunk.start - held.first, self._size)
+        self.held, self.start = held, chunk.start
         self._visible = caches.first_visible(chunk.start), end
         self._window = caches.window or end
         self._hidden: Tensor | None = None
 
     @functools.cached_property
-    def whole(self) -> Sequence[Tensor]:
-        """The keys and then the values of each layer, with all of their unused room."""
-        tensor = self._held.tensor
-        return tensor.view(2 * len(tensor), 1, -1, *tensor.shape[3:]).unbind()
-
-    @functools.cached_property
     def _views(self) -> list[tuple[Tensor, ...]]:
         """The room for the chunk, the visible keys and the visible values of each layer."""
-        visible = self._held.between(*self._visible)
+        visible = self.held.between(*self._visible)
         parts = visible[..., -self._size :, :], *visible.chunk(2, dim=2)
         return [*zip(*(each.unbind() for each in parts), strict=True)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -17,9 +18,9 @@ CONTRIB = "com.microsoft"
 OPSET, IR_VERSION = 23, 11
 # Each session has its own threads, because a shared pool would break the program's other sessions.
 MAX_THREADS = 16
-SPIN_US = 100  # Idle threads must soon leave their cores to those of the next session.
 INLINE_BYTES = 256  # Shape inference can read only the constants inside the graph.
 
+Run = Callable[[], None]
 Branch = Callable[[], Sequence[str]]
 
 
@@ -73,10 +74,10 @@ class Graph:
         model = helper.make_model(graph, ir_version=IR_VERSION, opset_imports=opsets)
         options = _options(num_threads or min(torch.get_num_threads(), MAX_THREADS))
         large = {
-            n: share(each) for n, each in self._constants.items() if each.nbytes > INLINE_BYTES
+            n: _shared(each) for n, each in self._constants.items() if each.nbytes > INLINE_BYTES
         }
         options.add_external_initializers([*large], [*large.values()])  # The session copies them.
-        paged = [*map(share, file_backed([*self._paged.values()], cache_folder()))]
+        paged = [*map(_shared, file_backed([*self._paged.values()], cache_folder()))]
         for name, each in zip(self._paged, paged, strict=True):
             options.add_initializer(name, each)
         session = runtime.InferenceSession(
@@ -104,7 +105,7 @@ class Graph:
         return proto
 
     def _type(self, dtype: torch.dtype) -> Any:
-        return self._onnx.helper.np_dtype_to_tensor_dtype(torch.empty(0, dtype=dtype).numpy().dtype)
+        return self._onnx.helper.np_dtype_to_tensor_dtype(_numpy_type(dtype))
 
 
 class Session:
@@ -117,20 +118,23 @@ class Session:
         """Compute one output from NumPy arrays."""
         return torch.from_numpy(self._session.run([output], inputs)[0])
 
-    def run_into(self, outputs: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
-        """Write outputs into existing tensors. All values are results of `share`."""
+    def bind(self, outputs: Mapping[str, Tensor], inputs: Mapping[str, Tensor]) -> Run:
+        """Return a function that computes in the memory of some tensors, which must outlive it."""
         binding = self._session.io_binding()
-        for name, value in inputs.items():
-            binding.bind_ortvalue_input(name, value)
-        for name, value in outputs.items():
-            binding.bind_ortvalue_output(name, value)
-        self._session.run_with_iobinding(binding)
+        for bind, tensors in ((binding.bind_input, inputs), (binding.bind_output, outputs)):
+            for name, each in tensors.items():
+                assert each.is_contiguous()
+                bind(name, "cpu", 0, _numpy_type(each.dtype), each.shape, each.data_ptr())
+        return functools.partial(self._session.run_with_iobinding, binding)
 
 
-def share(values: Tensor) -> Any:
-    """Return a value of ONNX Runtime that uses a tensor's memory, and keeps it alive."""
-    assert values.is_contiguous()
+def _shared(values: Tensor) -> Any:
     return import_onnxruntime().OrtValue.ortvalue_from_numpy(values.numpy())
+
+
+@functools.cache
+def _numpy_type(dtype: torch.dtype) -> Any:
+    return torch.empty(0, dtype=dtype).numpy().dtype
 
 
 def _options(num_threads: int) -> Any:
@@ -141,5 +145,6 @@ def _options(num_threads: int) -> Any:
     options.log_severity_level = 4  # Errors are raised as well.
     # Each session would otherwise keep the activations of its largest batch.
     options.enable_cpu_mem_arena = options.enable_mem_pattern = False
-    options.add_session_config_entry("session.intra_op.spin_duration_us", str(SPIN_US))
+    # Idle threads must leave their cores to those of the next session.
+    options.add_session_config_entry("session.force_spinning_stop", "1")
     return options

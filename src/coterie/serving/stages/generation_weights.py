@@ -133,5 +133,8 @@ class GenerationWeights:
             files = {"adapter.safetensors": Header(tensors, {}).ranges()}
             name = f"an adapter for {self.model.name}"
             await send_files(agent, "generate.fetch_adapter", name, files)
-        started = (await agent.call("generate.start")).values
+        # Packing fixes the kernels' threads, and one response lets a local stage use all cores.
+        is_fixed = agent.is_local and (stage.bits < 16 or self.size.has_integers)
+        threads = Message({"num_threads": torch.get_num_threads() if is_fixed else None})
+        started = (await agent.call("generate.start", threads)).values
         return CacheLayout.from_json(started["layout"]), started["slow_path"]

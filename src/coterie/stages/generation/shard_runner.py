@@ -77,16 +77,21 @@ class ShardBlocks:
         assert hidden_1TW is not None
         positions_T = torch.tensor(positions_of(chunks))
         if not self.fused:
-            return self._shard.run_blocks(hidden_1TW, positions_T, **options)
+            return _kept(self._shard.run_blocks(hidden_1TW, positions_T, **options))
         hidden: Tensor = hidden_1TW.float()
         angles = self._text_model.get_submodule("rotary_emb")(hidden, positions_T[None])
         for block in self.fused:
             hidden = block(hidden, position_embeddings=angles, **options)
-        return hidden
+        return _kept(hidden)
 
     def example_input(self, tokens: Sequence[int]) -> Tensor:
         """Return a random hidden state, whose rows depend only on their tokens."""
         return self._shard.random_input(EXAMPLE_TOKENS)[:, [*tokens]]
+
+
+def _kept(hidden: Tensor) -> Tensor:
+    """Copy an output, because compiled blocks may overwrite it before it has been sent."""
+    return hidden.clone() if hidden.is_cpu else hidden
 
 
 @torch.inference_mode()

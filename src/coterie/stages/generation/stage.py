@@ -118,6 +118,7 @@ class GenerationStage:
         self._set_adapter()
         self._delete_adapter_file()
         use_gpu_kernels(self.shard.model)
+        _use_threads(request)
         choice = choose_shard_runner(self.shard, self._weights, self._spare_bytes)
         self.runner, self._is_packed = choice.runner, choice.path == "packed"
         release_freed_memory()
@@ -142,8 +143,7 @@ class GenerationStage:
             self.runner.clear()
         elif values["number"] != self._next_number:
             raise GenerationError("An earlier batch has failed. Send the request again.")
-        if values.get("num_threads") not in (None, torch.get_num_threads()):
-            torch.set_num_threads(values["num_threads"])
+        _use_threads(request)
         self._next_number = 0
         with self._limiting_memory(request.tensors["hidden"].shape[1]):
             hidden_1TH = self.runner.run(batch, request.tensors["hidden"])
@@ -193,3 +193,8 @@ class GenerationStage:
         device, limit_bytes = self._context.device, self._context.memory_bytes
         free_bytes = device_free_bytes(device)
         return min(free_bytes, limit_bytes - used_bytes(device)) if limit_bytes else free_bytes
+
+
+def _use_threads(request: Message) -> None:
+    if request.values.get("num_threads") not in (None, torch.get_num_threads()):
+        torch.set_num_threads(request.values["num_threads"])
