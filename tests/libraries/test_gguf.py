@@ -23,7 +23,12 @@ from coterie.cli.models.serve import _has_weights
 from coterie.data.pretrained import gguf_files
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.model_cache import cached_models
-from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.data.pretrained.weights import (
+    ModelSource,
+    _open_unchanged,
+    open_weights,
+    tensor_listing,
+)
 from coterie.errors import JobError
 from coterie.llm.frozen import FrozenWeight
 from coterie.llm.gguf import blocks, convert, rope, tokenizer, weight
@@ -301,3 +306,16 @@ def test_commands_use_the_file_or_name_a_remedy():
 def test_a_split_model_gives_the_same_response(family):
     whole = coterie.generate(path := extracted(family), "Hi", max_tokens=8)
     assert coterie.generate(path, "Hi", max_tokens=8, agents=2, stages=2) == whole
+
+
+def test_a_machine_without_the_file_builds_its_shard_from_received_tensors():
+    source = ModelSource.named(folder := Source.find(extracted()).path)
+    stored, listing = open_weights(source), tensor_listing(source)
+    source.cache.write_listing(listing)
+    for name, place in stored.places.items():
+        source.cache.path(name).write_bytes(b"".join(place.blocks()))
+    shutil.rmtree(folder)
+    _open_unchanged.cache_clear()
+    shard = build_shard(source, Shard(0, 2, True), open_weights(source), ShardOptions(16)).model
+    whole = coterie.load("llama.gguf")
+    assert all(each.equal(whole.get_parameter(name)) for name, each in shard.named_parameters())
