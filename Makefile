@@ -8,7 +8,7 @@
 #   check             formatting, types, imports, doctests and the manual
 #   test-all          all of these, and the suites that CI leaves out
 
-PYTHON ?= python3
+PYTHON ?= $(shell sh .ci/choose-python || echo python3)
 WORKERS ?= 2
 VENV ?= .venv
 BIN := $(VENV)/bin
@@ -16,11 +16,12 @@ READY := $(VENV)/.stamp
 SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildcard benchmarks)
 # Without cached bytecode, each target compiles all tests again.
 unexport PYTHONDONTWRITEBYTECODE
+export PYTEST_ADDOPTS := --durations=15 --durations-min=1 $(PYTEST_ADDOPTS)
 PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
 .PHONY: test-gpu test-simulations libraries check lint types arrows doctests fmt clean
-.PHONY: setup bench bench-ray
+.PHONY: setup emulated-gpu bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
@@ -38,12 +39,12 @@ test-simulations: $(READY)
 # These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)
 	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries \
-		--ignore tests/clients --ignore tests/gpu --durations=20
+		--ignore tests/clients --ignore tests/gpu
 
 # Examples and failures with real processes, of features that quicker tests also cover.
 test-long: libraries
 	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --ignore tests/clients \
-		--ignore tests/gpu --durations=5
+		--ignore tests/gpu
 	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -m long
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -m long
 	$(LIBRARIES)/bin/python -m pytest tests/e2e/test_pool_recovery.py -q -k Generation
@@ -69,10 +70,13 @@ test-libraries test-long test-trackers: export HF_HUB_OFFLINE := 1
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
 	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n $(WORKERS) --dist worksteal \
-		-m "not long" --ignore tests/libraries/test_trackers.py --durations=5
+		-m "not long" --ignore tests/libraries/test_trackers.py
 test-gpu: libraries
 	$(LIBRARIES)/bin/python -m pytest tests/gpu -q -rs -n $(WORKERS) --dist loadfile \
-		-m "not long" --durations=5
+		-m "not long"
+# The tests compile the device when they need it. CI does so earlier, while a core is free.
+emulated-gpu: $(READY)
+	$(BIN)/python -c 'from tests.support import emulated_cuda as e; e.missing_requirement() or e.build()'
 test-trackers: libraries
 	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
 	$(LIBRARIES)/bin/python -m pytest tests/libraries/test_trackers.py -q -rs
@@ -98,7 +102,7 @@ RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
 	sh tests/support/without_network.sh $(RAY_VENV)/bin/python -m pytest \
-		tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs --durations=5
+		tests/faults/test_ray.py tests/faults/test_split_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs
 $(RAY_VENV)/.stamp: $(READY)
 	$(call extend_venv,$(RAY_VENV))
 	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"

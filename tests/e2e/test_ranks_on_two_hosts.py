@@ -35,6 +35,8 @@ if dist.get_rank() == 0:
     torch.save(model.state_dict(), sys.argv[1])
 dist.barrier()
 dist.destroy_process_group()
+if sys.argv[1] == "theirs.pt":
+    os._exit(0)  # Without Coterie, Gloo's threads can block or abort the interpreter's exit.
 """
 
 
