@@ -11,8 +11,8 @@ lora      LoRA on 1.7B with three agents of 2 GB. The coordinator and the export
           have the same limit. Peaks are the kernel's high-water marks of resident memory.
 full      The same for all weights of 360M, with 3 GB.
 speed     LoRA on 360M in three stages with speeds of 4 : 2 : 1, where the fastest host also runs
-          the coordinator. The timing begins after the first step, and again if the stages are
-          rebalanced. The baseline trains the whole model on each host at the same time, without
+          the coordinator. Neither side's first step is timed, and the timing restarts if blocks
+          move. The baseline trains the whole model on each host at the same time, without
           recomputation and with batches in proportion to speed. A host is busy for the fraction of
           its CPU quota that it uses. The break-even bandwidth is the mean rate on the busiest link,
           in its busier direction.
@@ -39,7 +39,7 @@ from contextlib import closing
 from dataclasses import replace
 from itertools import count, pairwise
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -211,9 +211,9 @@ def limit_cores(bed: Bed, host: str) -> None:
 
 
 def run_baseline(
-    arm: str, job: Row, batches: Sequence[int], args: argparse.Namespace
-) -> list[float]:
-    """Return the seconds per step of each host. Cores are limited once all hosts are ready."""
+    arm: str, job: Row, batches: Sequence[int], num_steps: int, args: argparse.Namespace
+) -> list[list[float]]:
+    """Return the seconds of each host's steps. Cores are limited once all hosts are ready."""
     argv = [sys.executable, "-m", f"{__package__}.split_model_peer", arm, json.dumps(job["task"])]
     with enforced_testbed([Host(name, None, args.mbit) for name in AGENTS]) as bed:
         env = {**ENV, "WORLD_SIZE": str(len(AGENTS)), "MASTER_ADDR": bed.address_of(AGENTS[0])}
@@ -221,7 +221,7 @@ def run_baseline(
         ranks: list[Any] = [
             bed.run(
                 name,
-                [*argv, str(batches[rank]), str(args.steps)],
+                [*argv, str(batches[rank]), str(num_steps)],
                 {**env, "RANK": str(rank)},
                 stdout=subprocess.PIPE,
                 stdin=subprocess.PIPE,
@@ -233,7 +233,7 @@ def run_baseline(
         for name, rank in zip(AGENTS, ranks, strict=True):
             limit_cores(bed, name)
             print(file=rank.stdin, flush=True)
-        return [float(rank.stdout.readline()) for rank in ranks]
+        return [json.loads(rank.stdout.readline()) for rank in ranks]
 
 
 def time_split(
@@ -268,8 +268,10 @@ def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
         after.sent_bytes - before.sent_bytes, after.received_bytes - before.received_bytes
     )
     used = zip(began_cpu_s, cpu_s, CORES.values(), strict=True)
-    alone = zip(ALONE_BATCHES, run_baseline("alone", job, ALONE_BATCHES, args), strict=True)
-    alone_per_s = [batch * args.tokens / step_s for batch, step_s in alone]
+    steps_s = run_baseline("alone", job, ALONE_BATCHES, args.steps + 1, args)
+    alone = list(zip(ALONE_BATCHES, steps_s, strict=True))
+    alone_per_s = [batch * args.tokens / fmean(each_s[1:]) for batch, each_s in alone]
+    cold_per_s = sum(batch * args.tokens / fmean(each_s[:2]) for batch, each_s in alone)
     plan = decision["chosen"]["split"]
     shards = ((stage["agent"], stage["shard"]) for stage in plan["pipelines"][0])
     yield {
@@ -278,6 +280,7 @@ def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
         "predicted": plan["tokens_per_s"],
         "each alone": " + ".join(f"{rate:.1f}" for rate in alone_per_s),
         "× their sum": per_s / sum(alone_per_s),
+        "× their first two steps": per_s / cold_per_s,
         "step s": [
             (b["time_s"] - a["time_s"]) / b["num_steps"] for a, b in pairwise(m[0] for m in marks)
         ],
@@ -292,7 +295,7 @@ def measure_speed(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
 
 def measure_fsdp2(folder: Path, args: argparse.Namespace) -> Iterator[Row]:
     job = make_job(folder, None if args.quick else "360M", True, args.tokens)
-    step_s = max(run_baseline("fsdp2", job, FSDP_BATCHES, args))
+    step_s = max(map(fmean, run_baseline("fsdp2", job, FSDP_BATCHES, args.steps, args)))
     yield {"case": "FSDP2", "tokens/s": sum(FSDP_BATCHES) * args.tokens / step_s}
 
 

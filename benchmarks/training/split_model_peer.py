@@ -1,6 +1,6 @@
 """One host of a baseline for split training: the whole model alone, or a rank of FSDP2.
 
-It prints a line when it is ready, waits for a line, and then prints its seconds per step.
+It prints a line when it is ready, waits for a line, and then prints the seconds of each step.
 """
 
 from __future__ import annotations
@@ -51,12 +51,14 @@ def main() -> None:
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad])
     print("ready", flush=True)
     input()
-    began_s = time.perf_counter()
+    steps_s = []
     for _ in range(args.steps):
+        began_s = time.perf_counter()
         backward(tokens_BT)
         optimizer.step()
         optimizer.zero_grad()
-    print((time.perf_counter() - began_s) / args.steps, flush=True)
+        steps_s.append(time.perf_counter() - began_s)
+    print(steps_s, flush=True)
     input()  # The other ranks may still need this one's connections.
 
 

@@ -110,7 +110,8 @@ class Commands:
         for name, program in programs.items():
             if _exit_code(program) and name in self._programs:
                 raise self.failure(f"{name} ended with the code {_exit_code(program)}.")
-            if self.bed is not None:
+            # Listing processes takes a fifth of a core, which would disturb a measurement of speed.
+            if self.bed is not None and any(host.memory_bytes for host in self.bed.hosts.values()):
                 peaks = map(_peak_bytes, _processes(program))
                 self.peak_bytes[name] = max([self.peak_bytes.get(name, 0), *peaks])
         if time.monotonic() > limit_s:

@@ -137,6 +137,7 @@ def test_a_loss_during_a_move_changes_nothing(
     threads.faults[moment] = threads.kill
     assert_undisturbed(result := train(tmp_path, SPLIT, **KEYS))
     assert result.summary["kills_survived"] == 1
+    assert events_of(result, "decision")[-1]["cause"].endswith("was lost")
 
 
 def test_an_agent_that_cannot_fetch_more_blocks_keeps_its_own(

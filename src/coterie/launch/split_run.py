@@ -142,14 +142,14 @@ class SplitLoop:
 
     async def _between_steps(self) -> None:
         learner, is_due = self._learner, self._run.is_checkpoint_due()
-        cause = self._placement.reason_to_move()
+        cause, num_losses = self._placement.reason_to_move(), learner.num_losses
         if cause or (is_due and self._run.is_save_requested):
             await self._try_snapshot()
             if is_due:
                 self.save_snapshot()
         elif (is_due or learner.is_snapshot_due) and not learner.is_taking_snapshot:
             self._begin_snapshot(is_checkpoint=is_due)
-        if cause:
+        if cause and learner.num_losses == num_losses:  # A loss has already led to a new plan.
             learner.split_again(cause)
         else:
             self._placement.check_balance(learner.snapshot_s, self._remaining_s)

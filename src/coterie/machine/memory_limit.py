@@ -18,6 +18,7 @@ from coterie.machine.resources import MEMORY_FRACTION, ROOT, memory_available_by
 LIMIT_VARIABLE = "COTERIE_MEMORY_BYTES"
 MIN_BYTES = 10**6  # A smaller number lacks its unit.
 CHECK_INTERVAL_S = 0.01
+MAX_GROWTH_BYTES_PER_S = 4e9  # on one core, which page faults limit
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([kmgt])(i?))?b?")
 
 
@@ -81,19 +82,22 @@ def release_freed_memory() -> None:
 
 
 @contextmanager
-def releasing_above(resident_bytes: int) -> Iterator[None]:
+def releasing_above(resident_bytes: int, num_threads: int | None = None) -> Iterator[None]:
     """Release freed memory whenever this process grows beyond a size, until the block ends.
 
     The GNU C library reuses freed tensors poorly, so a backward pass can hold several times the
     memory that it needs. Releasing every tensor at once would cost far more page faults.
     """
     has_ended = threading.Event()
+    growth_bytes_per_s = MAX_GROWTH_BYTES_PER_S * (num_threads or os.cpu_count() or 1)
 
     def watch() -> None:
-        process = psutil.Process()
-        while not has_ended.wait(CHECK_INTERVAL_S):
-            if process.memory_info().rss > resident_bytes:
+        process, wait_s = psutil.Process(), CHECK_INTERVAL_S
+        while not has_ended.wait(wait_s):
+            if (room_bytes := resident_bytes - process.memory_info().rss) < 0:
                 release_freed_memory()
+            # Each check interrupts the computation, so there is none until the room can be used up.
+            wait_s = max(CHECK_INTERVAL_S, room_bytes / growth_bytes_per_s)
 
     threading.Thread(target=watch, name="memory", daemon=True).start()
     try:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from coterie.model_split import SplitPlan, Training
+from coterie.model_split import PlannedStage, SplitPlan, Training
 from coterie.planner.split.memory import Work
 
 
 def with_less_memory(work: Training, plan: SplitPlan, agent: str) -> tuple[Training, str] | None:
     """Return the same work with the next limit and a warning, or None if no limit is left."""
     lead = f"{agent} ran out of memory, so the steps since the last snapshot are repeated."
-    if any(stage.agent == agent and not stage.recomputes for stage in plan.stages):
+    if any(stage.agent == agent and not _is_frugal(stage) for stage in plan.stages):
         text = (
             "From now on, stages recompute activations, which is slower but gives the same result."
         )
@@ -31,6 +31,10 @@ def obeys_limits(plan: SplitPlan, work: Work) -> bool:
     """Return whether a plan keeps the limits that `with_less_memory` has set."""
     if not isinstance(work, Training):
         return True
-    recomputes = all(stage.recomputes for stage in plan.stages)
+    is_frugal = all(map(_is_frugal, plan.stages))
     is_small = plan.micro_tokens <= (work.max_micro_tokens or plan.micro_tokens)
-    return is_small and (recomputes or not work.always_recomputes)
+    return is_small and (is_frugal or not work.always_recomputes)
+
+
+def _is_frugal(stage: PlannedStage) -> bool:
+    return stage.recomputes and not stage.copies_state

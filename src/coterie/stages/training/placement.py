@@ -27,6 +27,9 @@ from coterie.training.sharded_state import ShardedState
 from coterie.transport.data.calls import CallLost
 
 SLACK_FACTOR = 1.08  # A stage may keep freed memory up to this multiple of its predicted peak.
+# Memory that was released costs page faults in the next pass, so a stage keeps more if it needs at
+# most half of its limit.
+SPARE_SLACK_FACTOR = 1.5
 MIN_MOVE_S = 5.0  # Even a small model has to warm up again.
 UNBALANCED = "the stages were unbalanced"
 
@@ -239,8 +242,11 @@ class Placement:
     ) -> None:
         model = await self._task.provide(stage.agent, planned.shard)
         limit_bytes = choice.limit_bytes[planned.agent] / SAFETY_FACTOR
+        has_spare_memory = 2 * planned.peak_bytes <= limit_bytes
+        slack = SPARE_SLACK_FACTOR if has_spare_memory else SLACK_FACTOR
         values = {
-            "target_bytes": int(min(SLACK_FACTOR * planned.peak_bytes, limit_bytes)),
+            "has_spare_memory": has_spare_memory,
+            "target_bytes": int(min(slack * planned.peak_bytes, limit_bytes)),
             "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
             "recomputes": planned.recomputes,
             "will_restore": will_restore,

@@ -39,7 +39,8 @@ def _of_current_plan(method: Command) -> Command:
         if request.values["version"] != stage.version:
             raise Aborted("the command belongs to an earlier split")
         began_s = time.perf_counter()
-        with releasing_above(stage.target_bytes) if stage.target_bytes else nullcontext():
+        releasing = releasing_above(stage.target_bytes, torch.get_num_threads())
+        with releasing if stage.target_bytes else nullcontext():
             response = method(stage, request) or Message()
         response.values["compute_s"] = (time.perf_counter() - began_s) / stage.duty_fraction
         return response
@@ -73,6 +74,7 @@ class TrainingStage:
         self._task_type.import_libraries(self._job)
         self.version: int | None = None
         self.target_bytes = 0  # of resident memory, if the shard is on the CPU
+        self._keeps_freed_memory = False
         self.duty_fraction = context.duty.fraction  # A throttled agent rests after each command.
 
     @command
@@ -96,6 +98,7 @@ class TrainingStage:
         self._held = _Held(description, shard, parameters, optimizer, values["recomputes"])
         self.version = values["version"]
         self.target_bytes = values["target_bytes"] if self._context.device == "cpu" else 0
+        self._keeps_freed_memory = bool(self.target_bytes) and values["has_spare_memory"]
         release_freed_memory()
 
     @command
@@ -216,7 +219,8 @@ class TrainingStage:
         set_hyperparameters(self._held.optimizer, unpacked(request.tensors["groups"]))
         self._held.optimizer.step()
         self._held.optimizer.zero_grad()
-        release_freed_memory()
+        if not self._keeps_freed_memory:
+            release_freed_memory()
 
     @_of_current_plan
     def discard_gradient(self, request: Message) -> None:
