@@ -89,7 +89,7 @@ def _half(data: Tensor, start: int) -> Tensor:
 def _fields(data: Tensor, bits: int, run_bytes: int) -> Tensor:
     """Unpack small integers. The lowest bits of a run of bytes come first, then the next ones."""
     runs = data.reshape(len(data), -1, run_bytes)
-    return torch.stack([runs >> n for n in range(0, 8, bits)], 2).flatten(1) & (2**bits - 1)
+    return torch.stack([runs >> n for n in range(0, 8, bits)], 2).flatten(1) & ((1 << bits) - 1)
 
 
 def _five_bits(data: Tensor) -> Tensor:
