@@ -17,8 +17,6 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-import transformers
-
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.serving.split_generation import ALL_CORES, COTERIE, Server, model_folder
 from benchmarks.testbed import Bed, Host
@@ -93,6 +91,8 @@ def compare(server: Server, switch: Path, turn: int, num_tokens: int, temperatur
 
 
 def measure(args: argparse.Namespace, folder: Path) -> Iterator[Row]:
+    import transformers
+
     tokenizer = transformers.AutoTokenizer.from_pretrained(model_folder(args.model))
     agents, switch = [f"agent-{number}" for number in range(args.stages)], folder / "speculates"
     link = {"mbit": args.mbit, "delay_s": args.round_trip_ms / 4000}
