@@ -99,6 +99,8 @@ def test_matrices_are_divided_among_sessions(monkeypatch, tmp_path):
     layers, rows = packed(*matrices), normal(3, 64)
     assert len(layers[3].weight.matrices[0].parts) == 4
     for layer, matrix in zip(layers, matrices, strict=True):
+        # The runtime would expand a matrix that it has not packed, and then round no activations.
+        assert layer(rows).equal(packed(matrix)[0](rows))
         assert product.is_close(layer(rows), rows @ matrix.dense().T, 0.02)
 
 

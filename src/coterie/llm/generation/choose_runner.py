@@ -22,7 +22,7 @@ from coterie.llm.cache_size import (
     window_of,
 )
 from coterie.llm.generation.cache_layout import CacheLayout
-from coterie.llm.generation.cpu_kernels import integer_blocks, kernel_names
+from coterie.llm.generation.cpu_kernels import KernelRunner, integer_blocks, kernel_names
 from coterie.llm.generation.integer_block import MIN_QUERIES
 from coterie.llm.generation.lockstep import Lockstep
 from coterie.llm.generation.lockstep_runner import LockstepRunner
@@ -97,7 +97,8 @@ def example_length(part: ModelPart) -> int:
 def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) -> Choice | None:
     """Return the first choice whose runner reproduces the example."""
     expected = example.expected_NW.float()
-    is_precise = part.dtype.itemsize >= 4 and INT8 not in kernel_names(part)
+    kernels = kernel_names(part)
+    is_precise = part.dtype.itemsize >= 4 and INT8 not in kernels
     tolerance = FLOAT32_TOLERANCE if is_precise else HALF_TOLERANCE
     is_finite = expected.isfinite()  # Some models forbid tokens with a logit of minus infinity.
     if expected.isnan().any() or not is_finite.any():
@@ -107,7 +108,7 @@ def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) ->
         try:
             found = _replay(part, choice.runner, example)
             if torch.allclose(found, expected, rtol=0, atol=float(allowed)):
-                return choice
+                return choice._replace(runner=KernelRunner(choice.runner)) if kernels else choice
             _LOGGER.debug("The %s path is off by %s.", choice.path, (found - expected).abs().max())
         except Exception:  # An unknown architecture can fail in any way.
             _LOGGER.debug("The %s path failed.", choice.path, exc_info=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -13,16 +14,36 @@ from coterie.llm.frozen import FrozenWeight
 from coterie.llm.generation.block_graph import IntegerLayer, integer_layer
 from coterie.llm.generation.fused_block import PROJECTIONS, is_standard_block
 from coterie.llm.generation.integer_block import IntegerBlock
-from coterie.llm.generation.runner import ModelPart, all_modules
+from coterie.llm.generation.runner import ModelPart, Runner, all_modules
+from coterie.llm.generation.scheduler import Batch
 from coterie.llm.kernels.packed_matrix import pack_matrices, packed_kernels
 from coterie.llm.kernels.product import is_close
 from coterie.machine.mapped_files import release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory
+from coterie.machine.onnx_runtime import without_torch_workers
 
+FEW_TOKENS = 32
 HEAD_SIZE_UNIT = 8  # of the runtime's attention
 TOLERANCE = 0.05  # of what a block adds to its input
 
 _LOGGER = logging.getLogger("coterie.serving")
+
+
+class KernelRunner:
+    """Wraps a runner, and leaves the cores to the kernels while it computes a small batch."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner, self.layout = runner, runner.layout
+
+    def run(self, batch: Batch, hidden_1TW: Tensor | None = None) -> Tensor:
+        """Compute a batch, and return an output of the shape (1, rows, width)."""
+        is_small = sum(len(chunk.tokens) for chunk in batch.chunks) <= FEW_TOKENS
+        with without_torch_workers() if is_small else nullcontext():
+            return self._runner.run(batch, hidden_1TW)
+
+    def clear(self) -> None:
+        """Free all caches."""
+        self._runner.clear()
 
 
 def use_cpu_kernels(model: nn.Module, set_forward: Callable[[Any, IntegerBlock], None]) -> None:

@@ -59,7 +59,10 @@ class Graph:
         return outputs
 
     def choose(self, condition: str, then: Branch, otherwise: Branch) -> list[str]:
-        """Add two branches, of which only one runs, and return their common outputs."""
+        """Add two branches, of which only one runs, and return their common outputs.
+
+        Do not nest them, because the runtime does not pack the weights of an inner branch.
+        """
         first, second = self._branch(then), self._branch(otherwise)
         num_outputs = len(first.output)
         return self.multi_op(num_outputs, "If", condition, then_branch=first, else_branch=second)
@@ -72,7 +75,7 @@ class Graph:
         graph = helper.make_graph(self._nodes, "graph", self._inputs, declared, constants)
         opsets = [helper.make_opsetid("", OPSET), helper.make_opsetid(CONTRIB, 1)]
         model = helper.make_model(graph, ir_version=IR_VERSION, opset_imports=opsets)
-        options = _options(num_threads or min(torch.get_num_threads(), MAX_THREADS))
+        options = _options(min(num_threads or torch.get_num_threads(), MAX_THREADS))
         large = {
             n: _shared(each) for n, each in self._constants.items() if each.nbytes > INLINE_BYTES
         }

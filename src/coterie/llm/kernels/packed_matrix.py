@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -19,7 +18,8 @@ from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory
 
 # Matrices share sessions to save threads. Packing needs two temporary copies of a session's codes.
-SESSION_BYTES, SESSION_MATRICES = 32_000_000, 64
+SESSION_BYTES, SESSION_MATRICES, SESSION_EXPERTS = 32_000_000, 4, 16
+MAX_WORKERS = 2048  # in the sessions of all dense layers, and again in those of all experts
 
 
 class _Part(NamedTuple):
@@ -59,20 +59,17 @@ class PackedMatrix:
         return rows_TO.to(rows_TI.dtype)
 
 
+_Group = list[tuple[PackedMatrix, IntegerMatrix]]
+
+
 def pack_matrices(modules: Iterable[nn.Module]) -> None:
     """Pack the integer matrices of some modules, except those that only embeddings use."""
-    pending: list[tuple[PackedMatrix, IntegerMatrix]] = []
     packed = {weight: [*map(_with_kernel, weight.matrices)] for weight in _weights(modules)}
-    for matrix in (_untransposed(each) for matrices in packed.values() for each in matrices):
-        if not isinstance(matrix, PackedMatrix) or matrix.parts:
-            continue
-        for part in _divided(matrix.original):
-            num_bytes = part.nbytes + sum(each.nbytes for _, each in pending)
-            if num_bytes > SESSION_BYTES or len(pending) == SESSION_MATRICES:
-                _compile(pending)
-                pending = []
-            pending.append((matrix, part))
-    _compile(pending)
+    for ndim, max_size in ((2, SESSION_MATRICES), (3, SESSION_EXPERTS)):
+        own = (each for weight in packed if weight.ndim == ndim for each in packed[weight])
+        groups = [*_grouped(own, max_size)]
+        for group in groups:
+            _compile(group, min(torch.get_num_threads(), 1 + MAX_WORKERS // len(groups)))
     for weight, matrices in packed.items():
         weight.matrices = matrices
 
@@ -109,25 +106,37 @@ def _divided(matrix: IntegerMatrix) -> Iterator[IntegerMatrix]:
     return (matrix.select(slice(start, start + length)) for start in range(0, num_rows, length))
 
 
-def _compile(parts: Sequence[tuple[PackedMatrix, IntegerMatrix]]) -> None:
-    """Build one session, which finds the wanted product by a binary search for its number."""
-    if not parts:
-        return
+def _grouped(matrices: Iterable[StoredMatrix], max_size: int) -> Iterator[_Group]:
+    """Distribute the matrices that have no session yet."""
+    group: _Group = []
+    for matrix in map(_untransposed, matrices):
+        if not isinstance(matrix, PackedMatrix) or matrix.parts:
+            continue
+        for part in _divided(matrix.original):
+            num_bytes = part.nbytes + sum(each.nbytes for _, each in group)
+            if group and (num_bytes > SESSION_BYTES or len(group) == max_size):
+                yield group
+                group = []
+            group.append((matrix, part))
+    if group:
+        yield group
+
+
+def _compile(group: _Group, num_threads: int) -> None:
+    """Build one session, in which each product has a branch that its number selects."""
     graph = Graph(rows=torch.float32, number=torch.int64)
-    (output,) = _add_search(graph, parts, 0, len(parts))
-    session = graph.compile([output])
-    for number, (owner, _) in enumerate(parts):
-        owner.parts.append(_Part(session, output, np.array(number, np.int64)))
+
+    def add(number: int) -> str:
+        (owner, part), is_wanted = group[number], graph.op("Equal", "number", torch.tensor(number))
+        return graph.choose(
+            is_wanted,
+            lambda: [add_product(graph, "rows", part, owner.kernel)],
+            lambda: [graph.op("Identity", torch.zeros(1))],
+        )[0]
+
+    outputs = [*map(add, range(len(group)))]
+    session = graph.compile(outputs, num_threads)
+    for number, (owner, _) in enumerate(group):
+        owner.parts.append(_Part(session, outputs[number], np.array(number, np.int64)))
     release_mapped_pages()
     release_freed_memory()
-
-
-def _add_search(
-    graph: Graph, parts: Sequence[tuple[PackedMatrix, IntegerMatrix]], start: int, end: int
-) -> list[str]:
-    if end - start == 1:
-        owner, part = parts[start]
-        return [add_product(graph, "rows", part, owner.kernel)]
-    middle, search = (start + end) // 2, functools.partial(_add_search, graph, parts)
-    is_early = graph.op("Less", "number", torch.tensor(middle))
-    return graph.choose(is_early, lambda: search(start, middle), lambda: search(middle, end))
