@@ -73,6 +73,7 @@ def multiplied(matrix, dtype=torch.bfloat16):
 @pytest.mark.parametrize("bits", [4, 8])
 def test_packed_integers_replace_the_original_and_restore_it(kernels, bits, is_symmetric, dtype):
     others = () if is_symmetric else (torch.randint(2**bits, (37, 3)).byte(), torch.randn(37, 3))
+    others += () if is_symmetric else (torch.tensor([70, 2]), 100 * torch.randn(37, 2))
     codes = torch.randint(256, (37, 3, 4 * bits)).byte()
     matrix = IntegerMatrix(bits, codes, torch.randn(37, 3).half(), *others).to(CUDA)
     weight, values, original = multiplied(matrix, dtype), matrix.dense(), weakref.ref(matrix.codes)

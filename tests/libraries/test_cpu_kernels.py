@@ -91,6 +91,23 @@ def test_a_row_has_the_same_product_beside_any_others(bits, width, has_offsets):
     assert layer.weight.dense().equal(matrix.dense())
 
 
+def test_columns_with_outliers_stay_exact_in_the_cache_and_the_kernels(use_kernel, tmp_path):
+    use_kernel("float32")
+    _, plain = saved("llama", tmp_path, **GROUPED)
+    weight = plain.model.layers[0].mlp.down_proj.weight.detach()
+    weight[3, 70], weight[9, 5] = 8, -6
+    plain.save_pretrained(tmp_path)
+    reference = load(tmp_path)
+    (matrix,) = reference.model.layers[0].mlp.down_proj.weight.matrices
+    assert matrix.dense()[:, [5, 70]].equal(weight[:, [5, 70]])
+    assert (matrix.dense() - weight).abs().max() < 0.06
+    assert matrix.rows(torch.tensor([9, 3])).equal(matrix.dense()[[9, 3]])
+    torch.testing.assert_close(packed(matrix)[0](normal(1, 96)), normal(1, 96) @ matrix.dense().T)
+    engine = start(load(tmp_path))
+    assert num_compiled(engine.module) == 2
+    respond(engine, reference, [random_tokens(9, 0)])
+
+
 def test_matrices_are_divided_among_sessions(monkeypatch, tmp_path):
     monkeypatch.setattr(packed_matrix, "SESSION_BYTES", 9000)
     (tmp_path / "file").touch()  # No temporary file can be written below it.

@@ -176,7 +176,10 @@ class _PackedIntegers:
         self._pairs_BO2 = F.pad(pairs_BO2, (0, 0, 0, num_padding)).contiguous()
 
     def __call__(self, rows_TI: Tensor) -> Tensor:
-        return self._multiply(rows_TI, self._pairs_BO2)
+        rows_TO, matrix = self._multiply(rows_TI, self._pairs_BO2), self._without_codes
+        if matrix.columns is not None and matrix.outliers is not None:
+            rows_TO += F.linear(rows_TI[:, matrix.columns].float(), matrix.outliers)
+        return rows_TO
 
     def unpack(self) -> IntegerMatrix:
         """Return the original. Only the kernel knows the layout, so it multiplies the identity."""

@@ -19,6 +19,7 @@ class IntegerMatrix:
     """Each value is `(code - zero point) * scale + offset`, with the numbers of its block.
 
     A block is 16, 32, 64 or 128 consecutive values of a row, and a row has only whole blocks.
+    `outliers` are added to a few `columns`, which would lose too much by rounding.
     """
 
     bits: int
@@ -26,6 +27,8 @@ class IntegerMatrix:
     scales: Tensor  # (O, B) in float16 or float32, of either sign
     zero_points: Tensor | None = None  # (O, B) in uint8; the default is 2 ** (bits - 1)
     offsets: Tensor | None = None  # (O, B) in float16 or float32
+    columns: Tensor | None = None  # (C,) in int64
+    outliers: Tensor | None = None  # (O, C) in float32
 
     @property
     def block_size(self) -> int:
@@ -53,7 +56,7 @@ class IntegerMatrix:
 
     def select(self, rows: Tensor | slice) -> IntegerMatrix:
         """Return some rows as a matrix of the same format."""
-        return self._map(lambda each: each[rows])
+        return self._map(lambda each: each if each is self.columns else each[rows])
 
     def dense(self) -> Tensor:
         """Return all values in float32."""
@@ -62,6 +65,8 @@ class IntegerMatrix:
         values_OBK.sub_(middle).mul_(self.scales[..., None])
         if self.offsets is not None:
             values_OBK += self.offsets[..., None]
+        if self.columns is not None and self.outliers is not None:
+            return values_OBK.flatten(1).index_add_(1, self.columns, self.outliers)
         return values_OBK.flatten(1)
 
     def rows(self, numbers: Tensor) -> Tensor:

@@ -5,15 +5,18 @@ Shape suffixes: O rows, I columns, B blocks, and K values of a block.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import torch
 from torch import Tensor
 
 from coterie.llm.integer_matrix import IntegerMatrix, pack_codes
 
-ROUNDING_VERSION = 1  # Cached weights of another version are converted again.
+ROUNDING_VERSION = 2  # Cached weights of another version are converted again.
 BLOCK_SIZES = {4: (64, 32, 16), 8: (128, 64, 32, 16)}  # in the order of preference
 NUM_STEPS = (14.5, 15.0, 15.5, 16.0, 16.5)  # in a block's range; more than 15 clip its ends
 SLICE_VALUES = 1 << 18  # fit into a CPU's cache
+OUTLIER_RATIO, MAX_OUTLIER_COLUMNS = 16, 16
 MIN_SCALE = 1e-30
 
 
@@ -23,7 +26,29 @@ def block_size(num_columns: int, bits: int) -> int | None:
 
 
 def round_matrix(weight_OI: Tensor, bits: int) -> IntegerMatrix:
-    """Round a matrix that has a `block_size`. Each block is rounded independently of the others."""
+    """Round a matrix that has a `block_size`. In 4 bits, columns with outliers stay exact.
+
+    Such columns write the very large activations that attention relies on, so their errors affect
+    every later token.
+    """
+    weight_OI = weight_OI.detach()
+    if bits == 8 or not len(columns := _outlier_columns(weight_OI)):
+        return round_blocks(weight_OI, bits)
+    matrix = round_blocks(weight_OI.index_fill(1, columns, 0), bits)
+    return replace(matrix, columns=columns, outliers=weight_OI[:, columns].float())
+
+
+def _outlier_columns(weight_OI: Tensor) -> Tensor:
+    """Return the columns whose largest value is far above the matrix's root mean square."""
+    parts = torch.split(weight_OI.flatten(), SLICE_VALUES)
+    size = (sum(float(each.float().square().sum()) for each in parts) / weight_OI.numel()) ** 0.5
+    peaks_I = torch.maximum(weight_OI.amax(0), -weight_OI.amin(0)).float()
+    columns = peaks_I.argsort(descending=True, stable=True)[:MAX_OUTLIER_COLUMNS]
+    return columns[peaks_I[columns] > OUTLIER_RATIO * size]
+
+
+def round_blocks(weight_OI: Tensor, bits: int) -> IntegerMatrix:
+    """Round each block of a matrix independently of the others."""
     size = block_size(weight_OI.shape[1], bits)
     assert size is not None
     blocks, length = weight_OI.detach().reshape(-1, size), SLICE_VALUES // size

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
-from coterie.llm.integer_rounding import round_matrix
+from coterie.llm.integer_rounding import round_blocks
 
 FLOAT_TYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -51,7 +51,7 @@ def rounded_bits(kind: GGMLQuantizationType) -> int | None:
 def integer_rows(kind: GGMLQuantizationType, rows: Tensor) -> IntegerMatrix:
     """Return quantized rows as a matrix whose format depends only on their type and width."""
     if bits := rounded_bits(kind):
-        rounded = round_matrix(float_rows(kind, rows), bits)
+        rounded = round_blocks(float_rows(kind, rows), bits)
         return _widened(rounded, bits, rounded.block_size, rounded.offsets is not None)
     data = rows.view(-1, GGML_QUANT_SIZES[kind][1])
     bits, codes, zero, scales, offsets = _DECODERS[kind.name](data)

@@ -43,7 +43,8 @@ def kernel_for(matrix: IntegerMatrix) -> Kernel | None:
     if wanted == PORTABLE or not matrix.codes.is_cpu:
         return None
     has_parts = matrix.zero_points is not None, matrix.offsets is not None
-    return _choose(wanted, matrix.bits, matrix.block_size, *has_parts)
+    kernel = _choose(wanted, matrix.bits, matrix.block_size, *has_parts)
+    return kernel._replace(min_rows=2) if kernel and matrix.outliers is not None else kernel
 
 
 def add_product(graph: Graph, rows: str, matrix: IntegerMatrix, kernel: Kernel) -> str:
@@ -65,6 +66,9 @@ def add_product(graph: Graph, rows: str, matrix: IntegerMatrix, kernel: Kernel) 
         block_size=matrix.block_size,
         accuracy_level=ACCURACY_LEVELS[kernel.name],
     )
+    if matrix.columns is not None and matrix.outliers is not None:
+        inputs = graph.op("Gather", rows, matrix.columns, axis=2)
+        product = graph.op("Add", product, graph.op("MatMul", inputs, matrix.outliers.T))
     if matrix.offsets is None:
         return product
     blocks = graph.op("Reshape", rows, torch.tensor([0, 0, -1, matrix.block_size]))
