@@ -1,4 +1,4 @@
-"""Compare the speed of Coterie's generation engine with transformers and llama.cpp on the CPU.
+"""Compare the speed of Coterie's generation engine with transformers on the CPU.
 
 Each client sends its own chat prompt, and receives a fixed number of greedily chosen tokens. The
 times include reading the prompts, and no arm reuses a cached prefix. The arms take turns.
@@ -6,20 +6,15 @@ times include reading the prompts, and no arm reuses a cached prefix. The arms t
 Coterie keeps the checkpoint's 16-bit weights and computes in float32. It is therefore compared with
 `generate` in float32, whose tokens it must reproduce, and with `generate` in bfloat16, which reads
 the same number of bytes. With eight clients, the baselines are `generate_batch` and eight calls of
-`generate`. llama.cpp's own benchmark runs the same numbers of tokens on a GGUF file from
-`convert_hf_to_gguf.py --outtype f16`, without sampling or decoding them. Use a build that was
-compiled for this CPU, because a generic one can be many times slower.
+`generate`.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -80,25 +75,6 @@ def with_generate_batch(model: Any, prompts: Prompts, num_tokens: int) -> Prompt
     return [output.generated_tokens for output in outputs.values()]
 
 
-def llama_cpp_seconds(program: Path, gguf: Path, prompts: Prompts, num_tokens: int) -> float:
-    """Return the time that `llama-batched-bench` measures for prompts of the same mean length."""
-    length = round(sum(map(len, prompts)) / len(prompts))
-    sizes = ["-npp", length, "-ntg", num_tokens - 1, "-npl", len(prompts), "-c", 4096]
-    command = [
-        program,
-        "-m",
-        gguf,
-        *sizes,
-        "-t",
-        torch.get_num_threads(),
-        "--output-format",
-        "jsonl",
-    ]
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True, check=True)
-    line = next(each for each in (done.stdout + done.stderr).splitlines() if '"t_tg"' in each)
-    return float(json.loads(line[line.index("{") :])["t"])
-
-
 def load_arms(name: str) -> tuple[Prompts, dict[int, dict[str, Arm]]]:
     """Return the prompts, and the arms for each number of clients."""
     import transformers
@@ -118,7 +94,7 @@ def load_arms(name: str) -> tuple[Prompts, dict[int, dict[str, Arm]]]:
     return [render_prompt(engine.tokenizer, chat) for chat in chats], arms
 
 
-def measure(name: str, gguf: Path | None, args: argparse.Namespace) -> Iterator[Row]:
+def measure(name: str, args: argparse.Namespace) -> Iterator[Row]:
     all_prompts, all_arms = load_arms(name)
     for num_clients in args.clients:
         prompts, arms = all_prompts[:num_clients], all_arms[num_clients]
@@ -132,14 +108,12 @@ def measure(name: str, gguf: Path | None, args: argparse.Namespace) -> Iterator[
                 tokens[label] = arms[label](prompts, args.tokens)
                 seconds[label] = args.clock() - start_s
                 assert [len(each) for each in tokens[label]] == [args.tokens] * num_clients, label
-            if gguf is not None:
-                seconds["llama.cpp"] = llama_cpp_seconds(args.llama_cpp, gguf, prompts, args.tokens)
             for label, elapsed_s in seconds.items():
                 yield {
                     **{"model": name.rpartition("/")[2], "clients": num_clients, "arm": label},
                     "tokens/s": num_clients * args.tokens / elapsed_s,
                     "Coterie's speed-up": elapsed_s / seconds[COTERIE],
-                    "same tokens": tokens[label] == tokens[COTERIE] if label in tokens else None,
+                    "same tokens": tokens[label] == tokens[COTERIE],
                 }
 
 
@@ -150,8 +124,6 @@ def main() -> None:
     parser.add_argument("--tokens", type=int, default=128, help="the length of each response")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--quick", action="store_true", help="one model, 48 tokens and two turns")
-    parser.add_argument("--llama-cpp", type=Path, default="llama-batched-bench", help="its path")
-    parser.add_argument("--gguf", nargs="+", type=Path, default=[], help="a file for each model")
     parser.add_argument(
         "--cpu-time",
         dest="clock",
@@ -161,13 +133,11 @@ def main() -> None:
         help="measure CPU time, for a busy machine and one thread",
     )
     args = parser.parse_args()
-    if args.gguf and args.clock is time.process_time:
-        parser.error("llama.cpp measures wall-clock time. Remove --cpu-time or --gguf.")
     if args.quick:
         args.models, args.tokens, args.repeats = args.models[:1], 48, 2
     results = Results(args, [])
-    for index, name in enumerate([] if args.show else args.models):
-        results.add(measure(name, args.gguf[index] if index < len(args.gguf) else None, args))
+    for name in [] if args.show else args.models:
+        results.add(measure(name, args))
     print_table("Generated tokens per second", results.measured, by="model clients arm")
 
 

@@ -9,8 +9,6 @@ from llama.cpp's converter and quantizer, with {} in place of F16, Q8_0 and Q4_0
 The limit is the rate at which this machine can read the bytes of the GGUF file from memory.
 Coterie's memory is what its process gains by loading the model and generating a token, including
 ONNX Runtime and the tokenizer. For llama.cpp, only the size of the file is counted.
-
-The prediction after the first token is reported separately, because rounding can ruin it alone.
 """
 
 from __future__ import annotations
@@ -173,10 +171,7 @@ def measure(bits: int, windows: Prompts, args: argparse.Namespace) -> Iterator[R
             found = both(turn, "generate", prompts, args.tokens // 4)
             yield row("eight clients, tokens/s", *(each[1] for each in found))
         if scores := [both(0, "logprobs", each) for each in windows[: args.windows]]:
-            losses = -np.array(scores)
-            yield row("loss after the first token", *losses[..., 0].mean(0))
-            yield row("perplexity with that loss", *np.exp(losses.mean((0, 2))))
-            ours, theirs = losses[..., 1:].mean(2).T
+            ours, theirs = -np.mean(scores, 2).T
             error = {"standard error": np.std(ours - theirs, ddof=1) / math.sqrt(len(ours))}
             yield row("perplexity", math.exp(ours.mean()), math.exp(theirs.mean()), **error)
 

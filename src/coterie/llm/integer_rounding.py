@@ -12,9 +12,8 @@ from torch import Tensor
 
 from coterie.llm.integer_matrix import IntegerMatrix, pack_codes
 
-ROUNDING_VERSION = 2  # Cached weights of another version are converted again.
+ROUNDING_VERSION = 3  # Cached weights of another version are converted again.
 BLOCK_SIZES = {4: (64, 32, 16), 8: (128, 64, 32, 16)}  # in the order of preference
-NUM_STEPS = (14.5, 15.0, 15.5, 16.0, 16.5)  # in a block's range; more than 15 clip its ends
 SLICE_VALUES = 1 << 18  # fit into a CPU's cache
 OUTLIER_RATIO, MAX_OUTLIER_COLUMNS = 16, 16
 MIN_SCALE = 1e-30
@@ -70,16 +69,15 @@ def round_blocks(weight_OI: Tensor, bits: int) -> IntegerMatrix:
 
 
 def _best_grid(values_BK: Tensor) -> tuple[Tensor, Tensor]:
-    """Try a few grids of 16 points, and return the scale and zero point with the least error."""
+    """Return the best scale and zero point of three grids that end at a block's largest value."""
     low, high = values_BK.amin(1, True).clamp_(max=0), values_BK.amax(1, True).clamp_(min=0)
-    trials = []
-    for num_steps in NUM_STEPS:
-        step = ((high - low) / num_steps).clamp_(min=MIN_SCALE)
-        zero = (7.5 - (high + low) / (2 * step)).round_().clamp_(0, 15)
-        grid_BK = values_BK.mul(1 / step).round_().add_(zero).clamp_(0, 15).sub_(zero)
-        overlap = (grid_BK * values_BK).sum(1, True)
-        scale = overlap / grid_BK.square_().sum(1, True).clamp_(min=1)  # by least squares
-        trials.append((scale * overlap, scale, zero))
-    explained, scales, zeros = (torch.cat(each, 1) for each in zip(*trials, strict=True))
-    best = explained.argmax(1, keepdim=True)
+    peak, trials = torch.maximum(high, -low).clamp_(min=MIN_SCALE), []
+    usual_steps = (15 * peak / torch.maximum(high - low, peak)).round_()  # from zero to the peak
+    for change in (-1, 0, 1):
+        num_steps = (usual_steps + change).clamp_(max=15)
+        scale, zero = peak / num_steps, torch.where(high > -low, 15 - num_steps, num_steps)
+        grid_BK = values_BK.div(scale).round_().add_(zero).clamp_(0, 15).sub_(zero)
+        trials.append((grid_BK.mul_(scale).sub_(values_BK).square_().sum(1, True), scale, zero))
+    errors, scales, zeros = (torch.cat(each, 1) for each in zip(*trials, strict=True))
+    best = errors.argmin(1, keepdim=True)
     return scales.gather(1, best), zeros.gather(1, best)
