@@ -6,13 +6,13 @@ not, so the two never agree exactly.
 
 from __future__ import annotations
 
-import argparse
 import importlib
 from pathlib import Path
 
 import torch
 import torch.nn.functional as F
 
+from benchmarks.common.report import make_parser
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.load_engine import find_tokenizer
 from coterie.serving.loading.source import Source
@@ -41,7 +41,7 @@ def compare(path: str, text: str, num_tokens: int) -> str:
 
 def main() -> None:
     """Compare each file on the command line."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("files", nargs="+")
     parser.add_argument("--text", type=Path, default=Path(__file__).parents[2] / "LICENSE")
     parser.add_argument("--tokens", type=int, default=256)

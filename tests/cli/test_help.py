@@ -27,9 +27,7 @@ def test_the_help_has_every_option_once_and_no_python_types(name):
     assert result.exit_code == 0
     assert not re.findall(r"<\w[\w ]*>|\[x[<>]|\[\[|\{[A-Z]+\}|…", result.stdout)
     options = [p.opts[0] for p in COMMANDS[name].params if p.opts[0][0] == "-" and not p.hidden]
-    assert sorted(re.findall(r"(?m)^ (--(?!no-share)[\w-]+)", result.stdout)) == sorted(
-        [*options, "--help"]
-    )
+    assert sorted(re.findall(r"(?m)^ (--[\w-]+)", result.stdout)) == sorted([*options, "--help"])
 
 
 @pytest.mark.parametrize("name", COMMANDS)

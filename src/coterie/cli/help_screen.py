@@ -12,7 +12,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from coterie.cli.help_sections import SECTIONS, group_options
 
-MAX_TERM_COLUMNS = 28
+MAX_TERM_COLUMNS = 31  # The two forms of a switch must fit on one line.
 Rows = list[tuple[str, str]]  # what users type, and its description in Markdown
 
 

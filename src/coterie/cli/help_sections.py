@@ -34,6 +34,7 @@ _TRAINING = {
 _DATA = "label ignore objective date-order model validation split-by-time split-by-group"
 _LOADING = {"Loading the model": "step device model use"}
 _LARGE = {"Large models": "agents memory stages bits"}
+_SPECULATION = {"Speculative decoding": "speculation draft"}
 _OUTPUT = {"Output": "dashboard runs json plain help"}
 
 # An option is in the first section that names it. Commands with few options have one section.
@@ -64,11 +65,17 @@ OPTION_SECTIONS = {
     "predict": {EVERYDAY: "out id probabilities", **_LOADING},
     "export": {EVERYDAY: "to out merge", **_LOADING},
     "evaluate": {EVERYDAY: "label task", "Policies": "episodes render seed", **_LOADING},
-    "chat": {EVERYDAY: "image system temperature max-tokens seed", **_LOADING, **_LARGE},
+    "chat": {
+        EVERYDAY: "image system temperature max-tokens seed",
+        **_LOADING,
+        **_LARGE,
+        **_SPECULATION,
+    },
     "serve": {
         EVERYDAY: "port host name replicas invite wait",
         **_LOADING,
         **_LARGE,
+        **_SPECULATION,
         "Security": "token-file allow-origin tls-cert tls-key",
         "Limits": "max-batch max-body-mb max-wait-s",
         "Other machines": "listen ship keys engine ray-address",

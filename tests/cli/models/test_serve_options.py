@@ -17,6 +17,7 @@ from tests.support.refusals import refusal
         ({"engine": "rai"}, "--engine must be local or ray"),
         ({"engine": "ray", "stages": "auto"}, refusal("serve-ray/split")),
         ({"engine": "ray", "memory": "2GB"}, refusal("serve-ray/split")),
+        ({"engine": "ray", "draft": "small"}, refusal("serve-ray/draft")),
         ({"agents": 2, "stages": "3"}, "Set it to 3 or more"),
         ({"agents": 2, "replicas": 2}, refusal("serve/replicas")),
         ({"bits": 5}, "--bits must be"),

@@ -7,15 +7,17 @@ in groups of 16 or 32, and a small integer for each group, which multiplies the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
-from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, quants
 from torch import Tensor
 
 from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
 from coterie.llm.integer_rounding import round_blocks
+
+if TYPE_CHECKING:
+    from gguf import GGMLQuantizationType
 
 FLOAT_TYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -32,6 +34,8 @@ class _Decoded(NamedTuple):
 
 def float_rows(kind: GGMLQuantizationType, rows: Tensor) -> Tensor:
     """Return the values of stored rows in floating point."""
+    from gguf import quants
+
     if kind.name in FLOAT_TYPES:
         return rows.view(FLOAT_TYPES[kind.name])
     try:
@@ -42,6 +46,8 @@ def float_rows(kind: GGMLQuantizationType, rows: Tensor) -> Tensor:
 
 def rounded_bits(kind: GGMLQuantizationType) -> int | None:
     """Return the bits to which a type is rounded again, or None if it keeps its values."""
+    from gguf import GGML_QUANT_SIZES
+
     if kind.name in _DECODERS or kind.name in FLOAT_TYPES:
         return None
     block_size, block_bytes = GGML_QUANT_SIZES[kind]
@@ -50,6 +56,8 @@ def rounded_bits(kind: GGMLQuantizationType) -> int | None:
 
 def integer_rows(kind: GGMLQuantizationType, rows: Tensor) -> IntegerMatrix:
     """Return quantized rows as a matrix whose format depends only on their type and width."""
+    from gguf import GGML_QUANT_SIZES
+
     if bits := rounded_bits(kind):
         rounded = round_blocks(float_rows(kind, rows), bits)
         return _widened(rounded, bits, rounded.block_size, rounded.offsets is not None)
@@ -101,8 +109,10 @@ def _centered(bits: int, codes: Tensor, zero: int, scales: Tensor, minima: Tenso
     return _Decoded(bits, codes, zero, scales, minima.float() + zero * scales.float())
 
 
-def _looked_up(table: Sequence[int], data: Tensor, scales: Tensor) -> _Decoded:
-    codes = (torch.tensor(table) + 128).to(torch.uint8)
+def _looked_up(type_name: str, data: Tensor, scales: Tensor) -> _Decoded:
+    from gguf import quants
+
+    codes = (torch.tensor(getattr(quants, type_name).kvalues) + 128).to(torch.uint8)
     return _Decoded(8, codes.index_select(0, _fields(data, 4, 16).flatten().int()), 128, scales)
 
 
@@ -119,6 +129,8 @@ def _q3_k(data: Tensor) -> _Decoded:
 
 
 def _scales_and_minima(data: Tensor) -> tuple[Tensor, Tensor]:
+    from gguf import quants
+
     scales, minima = map(torch.from_numpy, quants.Q4_K.get_scale_min(data[:, 4:16].numpy()))
     return _half(data, 0).float() * scales, -_half(data, 2).float() * minima
 
@@ -135,11 +147,11 @@ def _q6_k(data: Tensor) -> _Decoded:
 
 def _iq4_xs(data: Tensor) -> _Decoded:
     factors = _fields(data[:, 4:8], 4, 1) | _fields(data[:, 2:4], 2, 1) << 4
-    return _looked_up(quants.IQ4_NL.kvalues, data[:, 8:], _half(data, 0) * (factors.float() - 32))
+    return _looked_up("IQ4_NL", data[:, 8:], _half(data, 0) * (factors.float() - 32))
 
 
 def _mxfp4(data: Tensor) -> _Decoded:
-    return _looked_up(quants.MXFP4.kvalues, data[:, 1:], torch.exp2(data[:, :1].float() - 128))
+    return _looked_up("MXFP4", data[:, 1:], torch.exp2(data[:, :1].float() - 128))
 
 
 _DECODERS: dict[str, Callable[[Tensor], _Decoded]] = {
@@ -153,7 +165,7 @@ _DECODERS: dict[str, Callable[[Tensor], _Decoded]] = {
     "Q4_K": lambda x: _centered(4, _fields(x[:, 16:], 4, 32), 8, *_scales_and_minima(x)),
     "Q5_K": _q5_k,
     "Q6_K": _q6_k,
-    "IQ4_NL": lambda x: _looked_up(quants.IQ4_NL.kvalues, x[:, 2:], _half(x, 0)),
+    "IQ4_NL": lambda x: _looked_up("IQ4_NL", x[:, 2:], _half(x, 0)),
     "IQ4_XS": _iq4_xs,
     "MXFP4": _mxfp4,
 }

@@ -11,10 +11,9 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import torch
-from gguf import GGML_QUANT_SIZES, GGUF_DEFAULT_ALIGNMENT, GGMLQuantizationType, GGUFValueType
 from torch import Tensor
 
 from coterie.data.pretrained.gguf_files import MAGIC
@@ -22,7 +21,11 @@ from coterie.data.pretrained.weights_files import TensorInfo, TensorPlace
 from coterie.errors import JobError, quoted
 from coterie.machine.byte_ranges import LocalFile
 
+if TYPE_CHECKING:
+    from gguf import GGMLQuantizationType
+
 NUMBER_FORMATS = dict(zip((*range(8), 10, 11, 12), "BbHhIif?Qqd", strict=True))  # by value type
+STRING_TYPE, ARRAY_TYPE = 8, 9
 
 
 class UnsupportedError(Exception):
@@ -90,12 +93,12 @@ class _Header:
         return self._take(self.integer(8)).decode()
 
     def value(self) -> Any:
-        if (kind := self.integer(4)) == GGUFValueType.ARRAY:
+        if (kind := self.integer(4)) == ARRAY_TYPE:
             return self._values(self.integer(4), self.integer(8))
         return self._values(kind, 1)[0]
 
     def _values(self, kind: int, count: int) -> list[Any]:
-        if kind == GGUFValueType.STRING:
+        if kind == STRING_TYPE:
             return [self.text() for _ in range(count)]
         return self.numbers(NUMBER_FORMATS[kind], count)
 
@@ -105,6 +108,8 @@ class _Header:
 
 
 def _read_part(path: Path) -> GgufFile:
+    from gguf import GGUF_DEFAULT_ALIGNMENT
+
     try:
         file = LocalFile.open(path)
         with path.open("rb") as stream:
@@ -141,6 +146,8 @@ def _check_start(path: Path, start: bytes) -> None:
 def _tensor(
     file: LocalFile, start: int, shape: tuple[int, ...], number: int, offset: int
 ) -> StoredTensor:
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
+
     if number not in GGML_QUANT_SIZES:
         raise UnsupportedError(f"tensors of the type number {number}")
     block_size, block_bytes = GGML_QUANT_SIZES[kind := GGMLQuantizationType(number)]

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from gguf import MODEL_ARCH_NAMES, get_tensor_name_map
 from torch import Tensor
 
 from coterie.llm.gguf.file import UnsupportedError
@@ -56,6 +55,8 @@ def find_weights(file: Settings, model: Any) -> list[Weight]:
 
 
 def _stored_names(file: Settings, model: Any) -> dict[str, str]:
+    from gguf import MODEL_ARCH_NAMES, get_tensor_name_map
+
     known = {name: each for each, name in MODEL_ARCH_NAMES.items()}
     table = get_tensor_name_map(known[file.architecture], file["block_count"])
     found: dict[Tensor, tuple[str, str]] = {}  # Tied weights are stored under their first name.

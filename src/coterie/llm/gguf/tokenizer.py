@@ -5,11 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gguf import TokenType
-from tokenizers import AddedToken, Regex, Tokenizer, decoders, normalizers, pre_tokenizers
-from tokenizers.models import BPE
-from tokenizers.processors import TemplateProcessing
-
 from coterie.data.pretrained.loading import VERBATIM_KEY
 from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.gguf.settings import Settings
@@ -18,7 +13,6 @@ from coterie.llm.gguf.word_patterns import LIKE_LLAMA3, WORD_PATTERNS
 KEY, TEMPLATE, SPACE = "tokenizer.ggml.", "tokenizer.chat_template", "▁"
 ROLES = {"unk": "unknown", "bos": "bos", "eos": "eos", "pad": "padding"}
 SENTENCEPIECE_IDS = {"unk": 0, "bos": 1, "eos": 2}
-ADDED_TYPES = (TokenType.UNKNOWN, TokenType.CONTROL, TokenType.USER_DEFINED)
 # A file lists only some of a model's stop tokens, because llama.cpp always stops at these.
 STOP_TOKENS = (
     *("<|endoftext|>", "<|end_of_text|>", "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<eos>"),
@@ -81,6 +75,9 @@ def generation_settings(file: Settings, tokenizer: Any) -> dict[str, Any]:
 
 
 def _byte_level(file: Settings, vocabulary: dict[str, int]) -> Any:
+    from tokenizers import Regex, Tokenizer, decoders, normalizers, pre_tokenizers
+    from tokenizers.models import BPE
+
     if (name := file.get(KEY + "pre", "default")) == "default":
         raise UnsupportedError("no record of its pre-tokenizer, which early converters left out")
     file.expect(KEY + "pre", *WORD_PATTERNS)
@@ -96,6 +93,9 @@ def _byte_level(file: Settings, vocabulary: dict[str, int]) -> Any:
 
 
 def _sentencepiece(file: Settings, vocabulary: dict[str, int], unknown: str | None) -> Any:
+    from tokenizers import Tokenizer, decoders, normalizers, pre_tokenizers
+    from tokenizers.models import BPE
+
     file.expect(KEY + "normalizer.nfc", False)
     has_scores = file[KEY + "model"] == "llama"
     merges = _implied_merges(vocabulary, file[KEY + "scores"]) if has_scores else _merges(file)
@@ -139,6 +139,9 @@ def _implied_merges(vocabulary: Mapping[str, int], scores: Sequence[float]) -> l
 
 
 def _added_tokens(file: Settings, tokens: Sequence[str]) -> list[Any]:
+    from gguf import TokenType
+    from tokenizers import AddedToken
+
     # The markers of Phi-3 absorb the whitespace after them, which GGUF cannot express.
     is_phi3 = (file.architecture, file[KEY + "model"]) == ("phi3", "llama")
     return [
@@ -149,12 +152,14 @@ def _added_tokens(file: Settings, tokens: Sequence[str]) -> list[Any]:
             rstrip=is_phi3 and token not in ("<unk>", "<s>", "<|endoftext|>"),
         )
         for token, kind in zip(tokens, file[KEY + "token_type"], strict=True)
-        if kind in ADDED_TYPES
+        if kind in (TokenType.UNKNOWN, TokenType.CONTROL, TokenType.USER_DEFINED)
     ]
 
 
 def _framing(file: Settings, tokens: Sequence[str]) -> Any:
     """Return the step that adds BOS and EOS to a text without a chat template."""
+    from tokenizers.processors import TemplateProcessing
+
     ids, model = special_ids(file), file[KEY + "model"]
     is_usual = model == "llama" or file.get(KEY + "pre") in LIKE_LLAMA3
     # Gemma 4 needs BOS, although its first files say otherwise.
