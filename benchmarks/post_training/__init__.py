@@ -1,0 +1,1 @@
+"""Benchmarks of language models that learn from rewards and teachers."""
