@@ -13,6 +13,7 @@ from coterie.launch.result import RunResult
 from coterie.launch.split_run import SplitLoop
 from coterie.model_split import StageMachine
 from coterie.stages.pool import AgentPool, in_process_agent
+from coterie.stages.post_training.generator import GeneratorService
 from coterie.stages.training import learner, state
 from coterie.stages.training.stage import TrainingStage
 from coterie.stages.weights import WeightsService
@@ -44,6 +45,7 @@ class Threads:
 
     def add(self, name, is_unmeasured=False, **changes):
         services = {"train": TrainingStage, "weights": WeightsService}
+        services |= {"teach": TrainingStage, "generator": GeneratorService}
         create = self.network.agent if self.network else in_process_agent
         agent = create(name, services, self.context)
         respond = agent.send

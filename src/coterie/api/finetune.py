@@ -46,6 +46,12 @@ class Options(TypedDict, total=False):
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
     template_options: Mapping[str, JsonValue]
+    reward: Any
+    tools: Any
+    teacher: Any
+    teacher_bits: Literal[32, 16, 8, 4]
+    group_size: PositiveInt
+    max_new_tokens: PositiveInt
     seed: int
     bits: Literal[32, 16, 8, 4]
     trust_remote_code: bool
@@ -67,7 +73,7 @@ class Options(TypedDict, total=False):
 
 
 def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options]) -> RunResult:
-    """Fine-tune a language model on conversations or texts, as `coterie finetune` does.
+    """Fine-tune a language model on texts, preferences or rewards, as `coterie finetune` does.
 
     The job file NAME.yaml is written into the working directory. Records that are in memory are
     saved beside it as JSON Lines, so that agents can read them and the run can be resumed.
@@ -78,7 +84,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
             or a `pandas.DataFrame`. A record is a text, a list of messages, or a dictionary in one
             of the forms that the command reads.
         **options: The keyword arguments below, and these options of the command: `name`, `epochs`,
-            `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`,
+            `steps`, `lora`, `full`, `batch`, `lr`, `max_length`, `seed`, `bits`, `teacher_bits`,
+            `group_size`, `max_new_tokens`,
             `trust_remote_code`, `agents`, `stages`, `memory`, `speeds`, `strategy`, `exact`,
             `invite`, `share_data`, `backup_on`, `encrypt`, `dashboard` and `runs`. An option that
             is None has its default.
@@ -89,6 +96,9 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         keep: The conditions that a response must meet to be trained on, such as `"rating>=4"`.
         ignore: The fields that have no meaning for training.
         template_options: The options of the chat template, such as `{"enable_thinking": False}`.
+        reward: A reward for GRPO, such as `"number"` or a function of a module, or a list of them.
+        tools: The functions that the model may call while it responds.
+        teacher: The model to distil, in any form of `model`.
         overrides: Other keys of the job, such as `{"task.lora.alpha": 32}`.
         resume: The run folder or checkpoint to resume from, or True for the newest run of `name`.
         show: A function that is called with each event, instead of showing progress on the screen.
@@ -102,12 +112,7 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
     """
     given = checked_options("coterie.finetune", options, Options)
     runs, show = Path(given.pop("runs", DEFAULT_RUNS_FOLDER)), given.pop("show", None)
-    model = model.folder if isinstance(model, RunResult) else model
-    if not isinstance(model, str | os.PathLike):
-        raise JobError(
-            f"`model` is a {type(model).__name__}, but must be a name on the Hub or a folder. Save "
-            "the model and its tokenizer with `save_pretrained`, and pass their folder."
-        )
+    model = _model_name(model, "model")
     if show is not None and given.get("dashboard"):
         raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
     write_output = write_lines if show is None else _write_warnings
@@ -123,8 +128,37 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
             saved = saved_records(given["validation"], "validation")
             given["validation"] = files.enter_context(saved)
         flags = _command_options(given)
-        path, prepared = write_job(os.fspath(model), names, flags, runs, write_output)
+        path, prepared = write_job(model, names, flags, runs, write_output)
     return _train(Finetuning.start(path, prepared, flags, runs, write_output), flags, runs, show)
+
+
+def _model_name(model: object, argument: str) -> str:
+    model = model.folder if isinstance(model, RunResult) else model
+    if not isinstance(model, str | os.PathLike):
+        raise JobError(
+            f"`{argument}` is a {type(model).__name__}, but must be a name on the Hub or a folder. "
+            "Save the model and its tokenizer with `save_pretrained`, and pass their folder."
+        )
+    return str(os.fspath(model))
+
+
+def _reference(function: object) -> str:
+    """Name a reward or a tool, so that another process can load it."""
+    if isinstance(function, str):
+        return function
+    module = sys.modules.get(getattr(function, "__module__", ""))
+    name, file = getattr(function, "__name__", ""), getattr(module, "__file__", None)
+    if (
+        not module
+        or not file
+        or module.__name__ == "__main__"
+        or vars(module).get(name) is not function
+    ):
+        raise JobError(
+            f"{function!r:.80} cannot be loaded by the process that runs rewards and tools. Define "
+            "it at the top level of another file, and import it from there."
+        )
+    return f"{module.__name__ if module.__package__ else file}:{name}"
 
 
 def _command_options(given: dict[str, Any]) -> FinetuneOptions:
@@ -133,6 +167,11 @@ def _command_options(given: dict[str, Any]) -> FinetuneOptions:
     given["columns"] = [f"{role}={name}" for role, name in given.get("columns", {}).items()]
     for key in given.keys() & {"keep", "ignore"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
+    for key, name in (("reward", "rewards"), ("tools", "tools")):
+        if (value := given.pop(key, None)) is not None:
+            given[name] = [*map(_reference, value if isinstance(value, list | tuple) else [value])]
+    if (teacher := given.get("teacher")) is not None:
+        given["teacher"] = _model_name(teacher, "teacher")
     options = given.get("template_options", {})
     given["template_options"] = [f"{name}={write_inline(value)}" for name, value in options.items()]
     if "speeds" in given:

@@ -48,6 +48,7 @@ OPTION_SECTIONS = {
         EVERYDAY: "name epochs lora full bits agents invite resume dry-run",
         "Training": "steps batch lr max-length seed trust-remote-code set",
         "Data": "validation columns keep ignore template-option",
+        "Rewards and teachers": "reward tool teacher teacher-bits group-size max-new-tokens",
         **_TRAINING,
     },
     "run": {EVERYDAY: "agents invite exact resume name epochs seed alone set", **_TRAINING},

@@ -13,7 +13,9 @@ from pydantic import Field, StrictBool, StrictInt, StrictStr
 
 from coterie.errors import JobError
 
-ColumnRole = Literal["messages", "prompt", "context", "response", "system", "tools", "text"]
+ColumnRole = Literal[
+    "messages", "prompt", "context", "response", "system", "tools", "text", "chosen", "rejected"
+]
 DATA_VERSION: Final = 3
 OptionValue = bool | int | float | str | list[str]
 TemplateOptions = dict[

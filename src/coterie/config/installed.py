@@ -30,6 +30,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
     "gymnasium": ("gymnasium", "rl"),
     "httptools": ("httptools", "serve"),
     "huggingface_hub": ("huggingface-hub", "hub"),
+    "jsonschema": ("jsonschema", "llm"),
     "keras": ("keras", "libraries"),
     "kubernetes_validate": ("kubernetes-validate", "deploy"),
     "lightning": ("lightning", "libraries"),

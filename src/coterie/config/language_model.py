@@ -9,9 +9,11 @@ from pydantic import Field, PlainSerializer, field_validator, model_validator
 
 from coterie.config.chat_options import ChatOptions, ColumnRole, Condition, TemplateOptions
 from coterie.config.fields import Flag, JobSection, Positive, with_short_form
+from coterie.config.post_training import REWARD, DistillationSpec, DpoSpec, GrpoSpec
 from coterie.errors import JobError
 
 MODEL_VERSION: Final = 2
+OBJECTIVES = ("dpo", "grpo", "distillation")
 
 Name = Annotated[str, Field(min_length=1)]
 Names = Annotated[list[Name], Field(min_length=1)]
@@ -110,6 +112,30 @@ class LanguageModelSpec(JobSection):
     """The norm to which the gradient is clipped. With `null`, it is not clipped."""
     trust_remote_code: Flag = False
     """Whether Python code that comes with the model may run."""
+    dpo: DpoSpec | None = None
+    """Trains on pairs of a chosen and a rejected response, instead of imitating responses."""
+    grpo: GrpoSpec | None = None
+    """Trains on the rewards of the model's own responses to prompts."""
+    distillation: DistillationSpec | None = None
+    """Trains on a teacher's scores of the model's own responses to prompts."""
+
+    @model_validator(mode="after")
+    def _check_objective(self) -> LanguageModelSpec:
+        if len(given := [key for key in OBJECTIVES if getattr(self, key)]) > 1:
+            raise JobError(f"`{given[0]}` cannot be combined with `{given[1]}`. Use one of them.")
+        if not self.dpo and (roles := self.columns.keys() & {"chosen", "rejected"}):
+            raise JobError(f"The column `{min(roles)}` needs the section `dpo`. Add it.")
+        return self
+
+    @property
+    def objective(self) -> DpoSpec | GrpoSpec | DistillationSpec | None:
+        """The section that replaces the imitation of responses, if there is one."""
+        return self.dpo or self.online
+
+    @property
+    def online(self) -> GrpoSpec | DistillationSpec | None:
+        """The section of an objective for which the model generates its own responses."""
+        return self.grpo or self.distillation
 
     @field_validator("keep")
     @classmethod
@@ -160,4 +186,4 @@ class LanguageModelSpec(JobSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        return ()
+        return (REWARD,) if self.grpo else ()

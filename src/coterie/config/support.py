@@ -773,6 +773,42 @@ _SPLITS = _group(
     ),
 )
 
+_POST_TRAINING = _group(
+    "post-training",
+    "DPO, GRPO and distillation",
+    lambda job: _task_kind(job) == "language_model" and job.task.objective,
+    _setting("federation", "The owner's machine prepares every step."),
+    _setting("task.lora.dropout", "It would make two passes over the same tokens differ."),
+    Restriction(
+        "commands",
+        "commands that build the task in one process, such as `coterie simulate`",
+        "Their steps need the pool of agents.",
+        "Use `coterie train`. To deploy the job, set `task.stages`.",
+    ),
+) + _group(
+    "online",
+    "GRPO and distillation",
+    lambda job: _task_kind(job) == "language_model" and job.task.online,
+    Restriction(
+        "full",
+        "training all weights",
+        "Generators receive only the adapter after each step.",
+        "Remove --full, or set `task.lora`.",
+        applies=lambda job: job.task.lora is None,
+    ),
+    _setting("backup_on", "A backup would lack the rewards, the tools and the teacher."),
+    _setting("score_every", "They evaluate by steps.", "Set `evaluate_every` in their section."),
+    Restriction(
+        "test_loss",
+        "`best: test_loss` or ReduceLROnPlateau with rewards",
+        "The loss of GRPO does not measure progress.",
+        applies=lambda job: (
+            job.task.grpo
+            and (_follows_losses(job) or (job.best and job.best.metric == "test_loss"))
+        ),
+    ),
+)
+
 _CLUSTERS = _group(
     "ray",
     "Jobs on a Ray cluster",
@@ -927,7 +963,7 @@ RESTRICTIONS: dict[str, Restriction] = {
     row.key: row
     for row in (
         *(*_SCRIPTS, *_SHARED_BATCHES, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT),
-        *(*_ONE_MODEL, *_SPLITS),
+        *(*_ONE_MODEL, *_SPLITS, *_POST_TRAINING),
         *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
         *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
         *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS, *_NAMED_BLOCKS),

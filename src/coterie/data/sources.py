@@ -155,5 +155,5 @@ def reading(data: Data) -> Iterator[None]:
             if isinstance(error, OSError)
             else f"{data}: {error}"
         )
-        vars(named)["names_file"] = True
+        vars(named).update(names_file=True, original=error)
         raise named from None

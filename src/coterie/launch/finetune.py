@@ -13,7 +13,7 @@ from typing import Any
 from coterie.config.chat_options import DATA_VERSION, Vision
 from coterie.config.data_names import is_on_hub
 from coterie.config.job import Job, parse_job
-from coterie.config.language_model import LanguageModelSpec
+from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.config.overrides import with_overrides
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
@@ -21,7 +21,9 @@ from coterie.data.pretrained.gguf_files import refuse_gguf
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.data.sources import DataSource
 from coterie.errors import CoterieError, JobError
+from coterie.launch.post_training_job import check_data
 from coterie.llm.chat_examples import IGNORED, ChatExamples, load_job_examples
+from coterie.llm.chat_marks import PairsFound
 from coterie.llm.chat_prompt import chat_request
 from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
 from coterie.llm.chats import Chat
@@ -32,6 +34,9 @@ from coterie.llm.responses.chat_format import ChatFormat
 from coterie.runs.log.event_log import WARNING_PREFIX
 
 DEFAULT_BATCH = 8
+GRPO_BATCH = 4  # prompts, each of which gives a group of responses
+# Of the learning rate for imitation. Preferences and rewards give noisier gradients.
+LR_FACTORS = {"dpo": 0.1, "grpo": 0.5, "distillation": 1.0}
 MIN_EPOCHS, MAX_EPOCHS, MIN_STEPS = 3, 10, 60
 # The schedule ends above zero, so that a run that is resumed with more epochs still learns.
 FINAL_LR_FACTOR = 0.1
@@ -70,7 +75,7 @@ class FinetuningJob:
     values: dict[str, Any]
     description: list[str]
     notes: tuple[str, ...]
-    sample: Sample
+    sample: Sample | None  # unless the run itself shows responses, or has no single one to expect
     tokenizer: Any
     example: list[Part]  # the first training example
 
@@ -101,28 +106,46 @@ def finetuning_job(
     resumed_task_of: Callable[[Job], LanguageModelSpec | None] = lambda job: None,
 ) -> FinetuningJob:
     """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    try:
+        return _finetuning_job(name, task, overrides, resumed_task_of)
+    except JobError as error:
+        if not isinstance(vars(error).get("original"), PairsFound):
+            raise
+    return _finetuning_job(name, {**task, "dpo": {}}, overrides, resumed_task_of)
+
+
+def _finetuning_job(
+    name: str,
+    task: Mapping[str, Any],
+    overrides: Sequence[str],
+    resumed_task_of: Callable[[Job], LanguageModelSpec | None],
+) -> FinetuningJob:
     from coterie.llm.quantized_model import check_base
     from coterie.llm.trained_weights import describe_trained
 
-    job, spec, has_limit = _draft(name, task, 1.0, overrides)
+    job, spec, _ = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
     max_length = _max_length(spec, config)
     lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
+    lr *= next((LR_FACTORS[key] for key in OBJECTIVES if getattr(spec, key)), 1.0)
+    lr = float(f"{lr:.1g}")
     resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
     spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())
     check_base(spec, job.root, is_resumed=resumed is not None)
+    task = {**task, "max_length": max_length}
+    if spec.objective:
+        checked = check_data(spec, Path(job.root))
+        options = spec.template_options if resumed else checked.template_options
+        task = {**task, "template_options": dict(options)} if options else task
+        values = _complete_values(name, task, lr, overrides, checked.num_train)
+        lines = [*checked.description, describe_trained(spec, job.root)]
+        return FinetuningJob(values, lines, checked.notes, None, tokenizer, checked.example)
     data = load_job_examples(spec, job.root, tokenizer, max_length)
     if options := (spec if resumed else data).template_options:
         task = {**task, "template_options": dict(options)}
-    steps_per_epoch = math.ceil(len(data.train) / job.batch)
-    until = job.until if has_limit else {}
-    default = {} if until.keys() & {"epochs", "steps", "minutes"} else _epochs(steps_per_epoch)
-    limits = {**default, **until}
-    num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
-    values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
-    values["batch"] = min(DEFAULT_BATCH, len(data.train))
+    values = _complete_values(name, task, lr, overrides, len(data.train))
     description = _describe(data, max_length, tokenizer, spec.template_date)
     description.append(describe_trained(spec, job.root))
     if spec.lora is not None and data.sample.messages:
@@ -132,6 +155,20 @@ def finetuning_job(
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
     return FinetuningJob(values, description, data.notes, sample, tokenizer, example)
+
+
+def _complete_values(
+    name: str, task: Mapping[str, Any], lr: float, overrides: Sequence[str], num_train: int
+) -> dict[str, Any]:
+    """Return the job's keys, with a limit and a schedule that suit the number of samples."""
+    job, spec, has_limit = _draft(name, task, lr, overrides)
+    steps_per_epoch, until = math.ceil(num_train / job.batch), job.until if has_limit else {}
+    default = _epochs(steps_per_epoch, 1 if spec.objective else MIN_EPOCHS)
+    default = {} if until.keys() & {"epochs", "steps", "minutes"} else default
+    limits = {**default, **until}
+    num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
+    values = _job_values(name, task, lr, default, num_steps)
+    return {**values, "batch": min(values["batch"], num_train)}
 
 
 def _job_values(
@@ -149,16 +186,17 @@ def _job_values(
             "with": {**decay, "total_iters": math.ceil(num_steps)},
             "every": "step",
         }
-    return {**values, "batch": DEFAULT_BATCH, "until": dict(until)}
+    batch = GRPO_BATCH if task.get("grpo") else DEFAULT_BATCH
+    return {**values, "batch": batch, "until": dict(until)}
 
 
-def _epochs(steps_per_epoch: int) -> dict[str, int]:
+def _epochs(steps_per_epoch: int, least: int = MIN_EPOCHS) -> dict[str, int]:
     """Return the default limit. A small file needs more epochs to get enough steps.
 
     >>> _epochs(1000), _epochs(12), _epochs(1)
     ({'epochs': 3}, {'epochs': 5}, {'epochs': 10})
     """
-    return {"epochs": min(max(MIN_EPOCHS, math.ceil(MIN_STEPS / steps_per_epoch)), MAX_EPOCHS)}
+    return {"epochs": min(max(least, math.ceil(MIN_STEPS / steps_per_epoch)), MAX_EPOCHS)}
 
 
 def default_learning_rate(width: int | None, has_lora: bool) -> float:
@@ -263,6 +301,7 @@ def _respond(model: Any, prepared: FinetuningJob) -> str:
     """Generate the start of a response with greedy decoding."""
     from coterie.llm.generation.engine import Engine
 
+    assert prepared.sample is not None
     request = replace(prepared.sample.request, sampling=Sampling(0), max_tokens=SAMPLE_TOKENS)
     try:
         outputs = list(Engine(model, prepared.tokenizer).stream(request))

@@ -20,6 +20,8 @@ from coterie.runs.checkpoints import checkpoint
 def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
     """Return whether a job's agents hold shards, because it asks for that or lacks the memory.
 
+    Post-training always runs on the pool of stages, even with a single one.
+
     Raises:
         JobError: If the job needs shards, but has a key that they do not support, or if it
             needs none and its batch is too small for its agents.
@@ -35,7 +37,9 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
     assert isinstance(spec, LanguageModelSpec | TaskSpec)
     problems = _unsupported_keys(job)
     has_shards = checkpoint_folder is not None and checkpoint.is_sharded(checkpoint_folder)
-    if isinstance(spec, LanguageModelSpec) and not (spec.stages or spec.bits or has_shards):
+    if isinstance(spec, LanguageModelSpec) and not (
+        spec.stages or spec.bits or spec.objective or has_shards
+    ):
         if job.agents.memory is None:
             needs_shards = not problems and _exceeds_free_memory(job, spec)
         else:
@@ -78,6 +82,12 @@ def _check_task(job: Job, spec: LanguageModelSpec | TaskSpec) -> None:
         raise JobError(
             f"{spec.stages} stages need {spec.stages} agents, but the job has {num_agents}. Raise "
             "--agents or `agents.remote`, or use fewer stages."
+        )
+    teaching = spec.distillation if isinstance(spec, LanguageModelSpec) else None
+    if is_counted and teaching and (teaching.teacher_stages or 0) > num_agents:
+        raise JobError(
+            f"The teacher's {teaching.teacher_stages} stages need as many agents, but the job has "
+            f"{num_agents}. Raise --agents or `agents.remote`, or use fewer stages."
         )
     if isinstance(spec, LanguageModelSpec) and spec.lora is None and spec.bits not in (None, 32):
         raise JobError(

@@ -17,6 +17,7 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
 from coterie.launch.split_restart import BeforeCrash
 from coterie.launch.split_run import SplitLoop
+from coterie.llm.post_training.user_process import RewardError
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
@@ -30,7 +31,7 @@ from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
 from coterie.stages.open_pool import PoolSettings, open_pool
 from coterie.stages.pool import AgentPool, StageFailed
 from coterie.stages.training.task import split_task_type
-from coterie.tracebacks import traceback_of
+from coterie.tracebacks import split_traceback, traceback_of
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
 
@@ -122,7 +123,9 @@ class _Coordinator:
         return "" if has_begun else failure or self._ray.startup_error
 
     def _fail(self, error: CoterieError) -> RunEnd:
-        text = str(error)
+        text, traceback = (
+            split_traceback(str(error)) if isinstance(error, RewardError) else (str(error), "")
+        )
         if isinstance(error, StageFailed) and error.is_out_of_memory:
             text = (
                 f"{error.name} ran out of memory, even with recomputation and one sample at a "
@@ -132,7 +135,9 @@ class _Coordinator:
         end = self._run.fail(text)
         if not self._loop.has_begun:
             raise RunRefused(text) from None
-        return end
+        return RunEnd(
+            end.exit_code, {**end.summary, "error": f"{end.summary['error']}\n{traceback}".strip()}
+        )
 
     async def _train(self) -> RunEnd:
         job, before_crash = self._job, self._loop.before_crash

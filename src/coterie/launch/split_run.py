@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
 
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, NonFiniteError
 from coterie.launch.split_restart import BeforeCrash
+from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
@@ -25,6 +27,7 @@ from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.stages.pool import AgentPool
+from coterie.stages.training.feed import Feed, FeedContext, Interrupted
 from coterie.stages.training.learner import SplitLearner, Step
 from coterie.stages.training.placement import Placement
 from coterie.stages.training.schedule import HyperparameterSchedule
@@ -44,6 +47,7 @@ class SplitLoop:
 
     _placement: Placement
     _learner: SplitLearner
+    _feed: Feed
 
     def __init__(
         self,
@@ -86,32 +90,53 @@ class SplitLoop:
     async def train(self, pool: AgentPool) -> None:
         """Train on the agents of a pool until a limit is reached, and save the result."""
         run, task = self._run, self._task
+
+        def new_learner(state: ShardedState | None = None) -> SplitLearner:
+            return SplitLearner(task, self._placement, run.folder, run.log, state)
+
+        self._feed = task.feed(FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner))
         work = replace(task.work, optimizer_values=self._optimizer_values)
         agents, engine = self._job.agents, self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)
-        self._placement = Placement(pool, task, work, run.log, can_grow or bool(self.before_crash))
-        state, self._resumed_state = self._resumed_state, None
-        self._learner = SplitLearner(task, self._placement, run.folder, run.log, state)
-        del state  # Its files take disk space for as long as they are open.
-        await self._learner.prepare()
-        self.has_begun = True
-        run.start_clock()
-        self._log_progress()
+        can_grow = can_grow or bool(self.before_crash)
+        self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.machines)
+        # The state's files take disk space for as long as they are open.
+        self._learner, self._resumed_state = new_learner(self._resumed_state), None
         try:
-            while not self._stop_reason():
-                await self._train_epoch()
-        except NonFiniteError:
+            await self._feed.prepare()
+            await self._learner.prepare()
+            await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
+            with suppress(Interrupted):
+                await self._train_and_evaluate()
+        except (NonFiniteError, RewardError):
             await self._snapshot()
             raise
         finally:
-            await self._learner.abandon_snapshot()
-        if not (self._record.is_evaluated or run.is_interrupted):
-            await self._evaluate()
+            await self._feed.close()
         await self._snapshot()
         self.save_snapshot()
         await self._placement.report.measure_memory()
         self._log_progress()
         self.has_ended = True
+
+    async def _train_and_evaluate(self) -> None:
+        self.has_begun = True
+        self._run.start_clock()
+        self._log_progress()
+        try:
+            if self._feed.evaluate_every and not self._record.num_steps:
+                await self._evaluate()
+            while not self._stop_reason():
+                await self._train_epoch()
+        finally:
+            await self._learner.abandon_snapshot()
+        if not (self._record.is_evaluated or self._run.is_interrupted):
+            await self._evaluate()
+
+    def _later_batches(self) -> Iterator[Sequence[int]]:
+        """Return the indices of all further steps, whatever limit ends the run."""
+        order = sample_order_of(self._task.data, self._job.seed)
+        return chain.from_iterable(starmap(order.batches, self._record.later_leases()))
 
     async def _train_epoch(self) -> None:
         record, order = self._record, sample_order_of(self._task.data, self._job.seed)
@@ -121,23 +146,30 @@ class SplitLoop:
             await self._step(indices)
             if record.is_epoch_complete:
                 await self._end_epoch()
+            every = self._feed.evaluate_every
+            if every and record.num_steps % every == 0 and not self._run.is_interrupted:
+                await self._evaluate()
             if self._stop_reason():
                 return
             await self._between_steps()
 
     async def _step(self, indices: Sequence[int]) -> None:
         number, groups = self._record.num_steps + 1, hyperparameters(self._schedule.optimizer)
-        loss = await self._learner.step(Step(number, indices, groups, self._job.seed))
+        samples = await self._feed.samples(self._learner, indices)
+        loss = await self._learner.step(Step(number, samples, groups, self._job.seed))
         self._schedule.end_step()
         self._record.add_step(number, len(indices), loss)
+        await self._feed.end_step(self._learner)
         if self._run.is_progress_due():
             self._log_progress()
 
     async def _end_epoch(self) -> None:
         self._log_committed()
-        self._run.log(epoch := self._record.end_epoch())
+        epoch = self._record.end_epoch()
+        self._run.log(epoch if self._feed.has_telling_loss else replace(epoch, loss=None))
         self._schedule.begin_epoch(epoch.data_epoch + 1, epoch.loss)
-        if self._record.is_evaluation_due and not self._run.is_interrupted:
+        is_due = self._record.is_evaluation_due and not self._feed.evaluate_every
+        if is_due and not self._run.is_interrupted:
             await self._evaluate()
 
     async def _between_steps(self) -> None:
@@ -157,9 +189,11 @@ class SplitLoop:
     async def _evaluate(self) -> None:
         state = await self._try_snapshot()  # A failed evaluation then loses no training.
         record, began_s = self._record, time.monotonic()
-        metrics = await self._learner.evaluate()
+        metrics = await self._feed.evaluate(self._learner)
         self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
-        if state and (best := self._run.new_best(metrics, record.num_steps, record.epochs_done)):
+        if state is None or (self._feed.evaluate_every and not record.num_steps):
+            return  # The base model is only the baseline, even if later weights score the same.
+        if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):
             self._run.save_best(state.weights_file(best.to_metadata()))
 
     def _stop_reason(self) -> str:
@@ -237,7 +271,8 @@ class SplitLoop:
 
     def _log_progress(self) -> None:
         learning_rate = learning_rate_of(self._schedule.optimizer)
-        self._run.log(progress := self._record.progress(self._run.elapsed_s, learning_rate))
+        progress = self._record.progress(self._run.elapsed_s, learning_rate)
+        self._run.log(progress if self._feed.has_telling_loss else replace(progress, loss=None))
         self._remaining_s = math.inf if progress.eta_s is None else progress.eta_s
 
     def finish(self, num_rejoined: int) -> RunEnd:

@@ -33,6 +33,8 @@ SERVICES = {
     "agent": "coterie.stages.measure:AgentService",
     "weights": "coterie.stages.weights:WeightsService",
     "train": "coterie.stages.training.stage:TrainingStage",
+    "teach": "coterie.stages.training.stage:TrainingStage",
+    "generator": "coterie.stages.post_training.generator:GeneratorService",
     "generate": "coterie.stages.generation.stage:GenerationStage",
     "predict": "coterie.serving.stages.stage:PredictionStage",
     REPLICA: "coterie.serving.replicas.replica:Replica",

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from coterie.errors import JobError, quoted
 from coterie.llm.description import text_model, wrappers_of
 from coterie.llm.fused_attention import PLAIN, attend_by_example, make_mask
+from coterie.llm.token_tree import TokenTree
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.torch_modules import device_of
 
@@ -21,6 +22,7 @@ PROBE_LENGTHS = (3, 4)
 MAX_LEAK = 1e-7  # of a gradient's largest value
 # These are fractions of the largest logit.
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.02}
+TREE_TOLERANCE = 1e-5  # Wrong positions change the logits of a new model only slightly.
 
 
 def is_packed(model: nn.Module) -> bool:
@@ -79,6 +81,29 @@ def enable_packing(model: Any) -> None:
         use_fused_attention(model, can_pack)
     else:
         _set_implementation(model, PLAIN)
+
+
+@torch.no_grad()
+def can_share_prefixes(model: Any) -> bool:
+    """Return whether a model in float32 gives a `TokenTree` the results of separate examples.
+
+    Unlike packing, this also needs a model that takes its positions from `position_ids` alone.
+    """
+    if not is_packed(model):
+        return False
+    tokens_T, num_shared = probe_tokens(model), PROBE_LENGTHS[0]
+    expected = model(**row_arguments(tokens_T, [len(tokens_T)])).logits[0, num_shared:]
+    row = torch.cat([tokens_T.repeat(2), tokens_T[num_shared:]])
+    positions_T = torch.cat(
+        [torch.arange(2 * len(tokens_T)), torch.arange(num_shared, len(tokens_T))]
+    )
+    tree = TokenTree(positions_T, row.device)
+    arguments = {"position_ids": tree.positions_T[None], "token_tree": tree}
+    try:
+        logits = model(**row_arguments(row, [len(row)]), **arguments).logits[0, -len(expected) :]
+    except (TypeError, ValueError, RuntimeError, IndexError):
+        return False
+    return bool((logits - expected).abs().max() <= TREE_TOLERANCE * expected.abs().max())
 
 
 def use_fused_attention(model: Any, packs: bool) -> None:

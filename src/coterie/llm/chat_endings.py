@@ -57,6 +57,10 @@ class Endings:
         stop = max((text for text in self.ids if response.endswith(text)), key=len, default="")
         return response.removesuffix(stop), [self.ids[stop]] if stop else []
 
+    def last_stop(self, text: str) -> int:
+        """Return where the last stop token of a text starts, or -1 if it has none."""
+        return max((found.start() for found in self._pattern.finditer(text)), default=-1)
+
     def _stop(self, written: str, message: Message) -> re.Match[str] | None:
         """Find the template's first stop token, which follows those in the message's text."""
         stops = [*self._pattern.finditer(written)]

@@ -33,6 +33,8 @@ COLUMN_NAMES = {
     "system": SYSTEM_PROMPTS,
     "tools": ("tools",),
     "text": ("text",),
+    "chosen": (),
+    "rejected": (),
 }
 NAME_COLUMNS = "Add them, or name your own, as in --columns prompt=NAME,response=NAME."
 SHAREGPT_ROLES = {

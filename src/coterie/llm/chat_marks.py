@@ -38,6 +38,10 @@ _RATING = re.compile(
 )
 
 
+class PairsFound(JobError):
+    """The data holds preference pairs, but the job imitates single responses."""
+
+
 class Marks:
     """Judges the records of one file, and collects the fields that have no effect."""
 
@@ -59,11 +63,11 @@ class Marks:
         for path, value in fields if self._is_strict else ():
             is_half = _PAIR.fullmatch(path) and isinstance(value, str | list | dict) and value
             if is_half and path not in self._declared and _flag(value) is None:
-                raise JobError(
-                    f"The field `{path}` belongs to a preference pair, and training on preferences "
-                    "is not supported. To imitate only the chosen responses, name their field, as "
-                    "in --columns response=chosen --ignore rejected. Use messages=chosen if that "
-                    "field holds the whole conversation."
+                raise PairsFound(
+                    f"The field `{path}` belongs to a preference pair, which only a job with the "
+                    "section `task.dpo` can use. To read only the chosen responses, name their "
+                    "field, as in --columns response=chosen --ignore rejected. Use messages=chosen "
+                    "if that field holds the whole conversation."
                 )
 
     def allows_record(self, fields: Mapping[str, Any], has_responses: bool) -> bool:

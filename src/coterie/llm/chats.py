@@ -27,9 +27,10 @@ from coterie.llm.chat_forms import (
     SYSTEM_PROMPTS,
     are_messages,
     field_name,
+    is_filled,
     leaves,
 )
-from coterie.llm.chat_marks import IN_MESSAGE, Marks
+from coterie.llm.chat_marks import IN_MESSAGE, Marks, PairsFound
 from coterie.llm.chat_messages import (
     as_tool,
     decode_arguments,
@@ -145,6 +146,17 @@ def parse_prompts(
         yield replace(chat, messages=messages), fields
 
 
+def parse_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> tuple[Chat, list[str]]:
+    """Return the conversation in a record's fields, and the names of those that it does not use."""
+    is_ignored = Marks(options).is_ignored
+    fields = {name: value for name, value in fields.items() if not is_ignored(name)}
+    replaced = _rename(fields, options.columns)
+    chat = _take_chat(place, fields, options)
+    chat = replace(chat, messages=_checked(chat.messages, options))
+    _check_size(chat)
+    return chat, [name for name, value in (fields | replaced).items() if is_filled(value)]
+
+
 def note_places(text: str, places: Sequence[str]) -> list[str]:
     """Return a warning that lists some of the places, or none if there are no places."""
     return [f"{text}: {join_some([*dict.fromkeys(places)], ', ')}."] if places else []
@@ -173,6 +185,8 @@ class _Parser:
             try:
                 for fields in _instances(fields_of(record)):
                     self._add(place, fields)
+            except PairsFound as error:
+                raise PairsFound(f"{place.capitalize()}: {error}") from None
             except JobError as error:
                 self._problems[place] = str(error)
             except RecursionError:

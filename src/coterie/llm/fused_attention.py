@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.llm.token_tree import TokenTree
+
 PLAIN = "sdpa"  # the name of the library's own implementation
 BAND_QUERIES = 1024  # that attend to their windows in one call
 _METADATA = frozenset({
@@ -115,6 +117,8 @@ def attend_by_example(
 
     attend = transformers.AttentionInterface()[PLAIN]
     lengths = list(options.pop("example_lengths", None) or [query.shape[2]])
+    if (tree := options.pop("token_tree", None)) is not None:
+        return _attend_in_tree(module, tree, (query, key, value), attention_mask, options), None
     if query.shape[2] != key.shape[2] or options.get("position_bias") is not None:
         return attend(module, query, key, value, _whole(attention_mask), **options)[0], None
     if isinstance(attention_mask, WindowMask) and max(lengths) <= attention_mask.window_tokens:
@@ -133,6 +137,27 @@ def attend_by_example(
         for inputs in _masked_calls(own_query, own_key, own_value, attention_mask)
     ]
     return outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=1), None
+
+
+def _attend_in_tree(
+    module: nn.Module,
+    tree: TokenTree,
+    inputs: Sequence[Tensor],
+    mask: Tensor | None,
+    options: dict[str, Any],
+) -> Tensor:
+    """Let each token attend to those on its own path, with a mask that grows only linearly."""
+    import transformers
+
+    attend, (query, key, value) = transformers.AttentionInterface()[PLAIN], inputs
+    if options.get("position_bias") is not None:
+        raise ValueError("A bias for each pair of tokens cannot follow a tree.")
+    outputs, own_mask = [], _whole(mask)
+    for band in tree.bands:
+        seen = (each if len(tree.bands) == 1 else each[:, :, band.keys_K] for each in (key, value))
+        band_mask = tree.mask(band, own_mask)
+        outputs.append(attend(module, query[:, :, band.queries], *seen, band_mask, **options)[0])
+    return torch.cat(outputs, dim=1)
 
 
 def _masked_calls(

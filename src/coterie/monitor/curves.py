@@ -18,6 +18,13 @@ FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event
     },
     "epoch": {"loss": "train/epoch_loss"},
     "round": {"loss": "train/round_loss"},
+    "responses": {
+        "reward": "train/reward",
+        "useful": "train/useful_responses",
+        "cut_off": "train/cut_off",
+        "tokens": "train/response_tokens",
+        "lag": "system/lag",
+    },
     "checkpoint": {"seconds": "system/checkpoint_s"},
     "pause": {"seconds": "system/recovery_pause_s"},
     "serving": {
@@ -32,7 +39,7 @@ AGENT_FIELDS: Mapping[str, Mapping[str, str]] = {
     "memory": {"used_bytes": "memory_bytes"},
 }
 TASK_FIELDS = ("loss", "learning_rate")
-STEP_KINDS = frozenset({"progress", "epoch", "round", "scores", "learned"})
+STEP_KINDS = frozenset({"progress", "epoch", "round", "scores", "learned", "responses"})
 START_KINDS = STEP_KINDS | {"decision", "homes", "ranks", "serving"}  # The first starts the clock.
 
 

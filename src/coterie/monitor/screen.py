@@ -100,6 +100,8 @@ def loss_and_metrics(state: ScreenState) -> list[str]:
     until = shown_metrics(numbers_of(state.latest_event("run"), "until"))
     loss = number_of(state.latest_event("progress"), "loss")
     texts = [] if loss is None else [f"loss {format_number(loss)}"]
+    if (reward := number_of(state.latest_event("responses"), "reward")) is not None:
+        texts.append(f"train reward {format_number(reward)}")
     for name, value in shown_metrics(state.metrics).items():
         target = f" (target {format_number(until[name])})" if name in until else ""
         texts.append(f"{name} {format_number(value)}{target}")

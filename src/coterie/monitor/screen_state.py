@@ -16,6 +16,7 @@ from coterie.runs.log.event_text import (
     numbers_of,
     run_metrics,
     text_of,
+    texts_of,
 )
 
 MAX_EVENT_ROWS = 6
@@ -28,7 +29,7 @@ STYLES = {
 }
 SHOWN_LABELS = {
     *("new plan", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
-    *("backup", "mode", "ranks"),
+    *("backup", "mode", "ranks", "roles", "sample"),
     *STYLES,
 }
 # These stay below a summary.
@@ -50,12 +51,15 @@ class DeviceStatus:
     max_batch: float = math.inf
     solo_per_s: float | None = None  # Samples per second when it trains alone.
     share: int | None = None  # Its batch size, or None before a decision.
+    role: str = ""  # What it does besides training.
 
     @property
     def activity(self) -> str:
         """What the agent is doing now."""
         if self.share and self.state not in GONE_STATES:
             return "training"
+        if self.role and self.state not in GONE_STATES:
+            return self.role
         return "not used" if self.share == 0 and self.state in PRESENT_STATES else self.state
 
     def step_s(self, batch: float) -> float | None:
@@ -112,6 +116,9 @@ def _updated_members(
     kind, name = event.get("kind"), text_of(event, "member")
     if kind in ("agent", "measured") and name:
         return {**members, name: _with_event_fields(members.get(name, DeviceStatus(name)), event)}
+    if kind == "roles":
+        roles = mapping_of(event, "roles")
+        return {n: replace(m, role=_other_role(texts_of(roles, n))) for n, m in members.items()}
     if kind != "decision":
         return members
     world, shares = mapping_of(event, "world"), numbers_of(mapping_of(event, "chosen"), "shares")
@@ -123,6 +130,10 @@ def _updated_members(
             _with_event_fields(everyone.get(name, DeviceStatus(name)), device), batch
         )
     return {name: replace(m, share=int(shares.get(name, 0))) for name, m in everyone.items()}
+
+
+def _other_role(verbs: list[str]) -> str:
+    return "teaching" if "teaches" in verbs else "generating" if "generates" in verbs else ""
 
 
 def _with_event_fields(member: DeviceStatus, fields: Event) -> DeviceStatus:

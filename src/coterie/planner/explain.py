@@ -85,9 +85,9 @@ def describe_decisions(explained: Iterable[Mapping[str, Any]]) -> list[str]:
     return [printable(line) for each in explained for line in ("", *_decision_lines(each))][1:]
 
 
-def explain_ranks(events: Iterable[Event]) -> list[dict[str, Any]]:
-    """Collect each placement of real ranks with its reasons."""
-    placements = (event for event in events if event.get("kind") == "ranks")
+def explain_ranks(events: Iterable[Event], kind: str = "ranks") -> list[dict[str, Any]]:
+    """Collect each placement of real ranks with its reasons, or each one of "roles"."""
+    placements = (event for event in events if event.get("kind") == kind)
     return [{k: v for k, v in each.items() if k not in COMMON_FIELDS} for each in placements]
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import chain, count
 from typing import Any
 
 from coterie.config.job import Job
@@ -72,6 +73,12 @@ class EpochRecord:
         self.data_epoch = min(self._remaining, default=self.num_epochs)
         spans = self._remaining.setdefault(self.data_epoch, ((0, self.num_train),))
         return Lease(spans, self._job.batch)
+
+    def later_leases(self) -> Iterator[tuple[int, Lease]]:
+        """Return what `begin_epoch` will return from now on, with the number of each epoch."""
+        begun, whole = sorted(self._remaining.items()), ((0, self.num_train),)
+        later = ((epoch, whole) for epoch in count(self.num_epochs + len(begun)))
+        return ((epoch, Lease(spans, self._job.batch)) for epoch, spans in chain(begun, later))
 
     def add_step(self, number: int, num_samples: int, loss: float) -> None:
         """Record the step with this number, which has trained on the next samples of the epoch."""

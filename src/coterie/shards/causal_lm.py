@@ -155,16 +155,18 @@ class CausalShard:
         logits: Tensor = self._passes.after(forward, hidden).logits
         return logits
 
+    @property
+    def logit_tokens(self) -> int:
+        """The number of tokens whose logits may be in memory at once."""
+        if self.device.type == "cpu":
+            return max(MIN_CHUNK_TOKENS, CHUNK_LOGITS // self._vocabulary_size)
+        return chunk_tokens(self._vocabulary_size, self.dtype.itemsize, bool(self._trained_ends))
+
     def summed_loss(self, hidden: Tensor, positions_L: Tensor, labels_L: Tensor) -> Tensor:
         """Return the summed cross-entropy at some positions, with few logits in memory at once."""
-        size = max(MIN_CHUNK_TOKENS, CHUNK_LOGITS // self._vocabulary_size)
-        if self.device.type != "cpu":
-            size = chunk_tokens(
-                self._vocabulary_size, self.dtype.itemsize, bool(self._trained_ends)
-            )
         selected = hidden[:, positions_L.to(hidden.device)].to(self.device)
         labels_L = labels_L.to(self.device)
-        return chunked_loss(self.logits, selected, labels_L, self._trained_ends, size)
+        return chunked_loss(self.logits, selected, labels_L, self._trained_ends, self.logit_tokens)
 
     def trained_parameters(self) -> dict[str, nn.Parameter]:
         """Return the shard's trainable parameters under their names in the whole model."""

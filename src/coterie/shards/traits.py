@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from coterie.data.pretrained.weights import ModelSource
-from coterie.llm.attention import enable_packing, is_fused, is_packed
+from coterie.llm.attention import can_share_prefixes, enable_packing, is_fused, is_packed
 from coterie.llm.description import blocks_of
 from coterie.llm.tiny_copy import tiny_copy
 from coterie.shards.flow import Flow, trace_flow
@@ -22,6 +22,7 @@ class Traits:
     can_pack: bool  # whether results stay the same when several examples share a row
     tiny: ModelSource
     can_fuse: bool = False  # whether Coterie's attention gives the same results
+    can_share: bool = False  # whether examples in a row may share their first tokens
 
 
 _known: dict[str, Traits] = {}
@@ -34,7 +35,7 @@ def traits_of(source: ModelSource) -> Traits:
             tiny, model = tiny_copy(source)
             flow = trace_flow(model.requires_grad_(), blocks_of(model))
             enable_packing(model)
-        traits = Traits(flow, is_packed(model), tiny, is_fused(model))
+        traits = Traits(flow, is_packed(model), tiny, is_fused(model), can_share_prefixes(model))
         _known[source_key(source)] = _known[source_key(tiny)] = traits
     return _known[source_key(source)]
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from coterie.config.chat_options import Vision
 from coterie.config.data_names import listed
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config
@@ -67,6 +68,8 @@ class LanguageModel:
     examples: ChatExamples  # Agents use `train` instead, because they may lack the file.
 
     def __init__(self, name: str, spec: LanguageModelSpec, root: str) -> None:
+        if spec.objective is not None:
+            raise JobError(unsupported("post-training/commands"))
         self.name, self.spec, self.root = name, spec, root
         self.limiter = RowLimiter()
         data = load_data(", ".join(listed(spec.train)), self._read)

@@ -53,9 +53,10 @@ def explain(
         report: dict[str, Any] = {"folder": str(folder), "decisions": decisions}
         if transfers.students:
             report["knowledge"] = transfers.as_dict()
-        if placements := decision_report.explain_ranks(events):
-            report["ranks"] = placements
-            lines += decision_report.describe_ranks(placements)
+        for kind in ("ranks", "roles"):
+            if placements := decision_report.explain_ranks(events, kind):
+                report[kind] = placements
+                lines += [*([""] if lines else []), *decision_report.describe_ranks(placements)]
         if learned:
             report["learned"] = learned
         write_output(report, lines or ["This run has not made a plan yet."])

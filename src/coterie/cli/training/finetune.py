@@ -27,6 +27,7 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.cli.training.data_job import job_name, write_numbered_job
+from coterie.cli.training.objective_options import ObjectiveOptions
 from coterie.cli.training.train import (
     LearnOptions,
     ResumeFromOption,
@@ -46,15 +47,18 @@ if TYPE_CHECKING:
     from coterie.launch.finetune import FinetuningJob
 
 DEFAULT_RANK = 8
+ONLINE_RANK = 4  # Generators receive the adapter after each step.
 MAX_SHOWN_CHARS = 300
 
 
 @dataclass(frozen=True)
-class FinetuneOptions(LearnOptions):
+class FinetuneOptions(ObjectiveOptions, LearnOptions):
     epochs: Annotated[
         float | None,
         typer.Option(
-            metavar="N", help="Stop after N epochs. Defaults to 3, or up to 10 for a small file."
+            metavar="N",
+            help="Stop after N epochs. Defaults to 3, or 1 with pairs, rewards or a teacher. A "
+            "small file gets up to 10.",
         ),
     ] = None
     steps: Annotated[
@@ -62,7 +66,11 @@ class FinetuneOptions(LearnOptions):
     ] = None
     lora: Annotated[
         int | None,
-        typer.Option(metavar="RANK", min=1, help="The rank of the LoRA adapter. Defaults to 8."),
+        typer.Option(
+            metavar="RANK",
+            min=1,
+            help="The rank of the LoRA adapter. Defaults to 8, or 4 with rewards or a teacher.",
+        ),
     ] = None
     full: Annotated[
         bool, typer.Option("--full", help="Train all weights instead of a LoRA adapter.")
@@ -70,7 +78,10 @@ class FinetuneOptions(LearnOptions):
     batch: Annotated[
         int | None,
         typer.Option(
-            metavar="N", min=1, help="The examples in one step, over all agents. Defaults to 8."
+            metavar="N",
+            min=1,
+            help="The examples, pairs or prompts in one step, over all agents. Defaults to 8, or 4 "
+            "with rewards.",
         ),
     ] = None
     lr: Annotated[
@@ -78,7 +89,7 @@ class FinetuneOptions(LearnOptions):
         typer.Option(
             metavar="RATE",
             help="The initial learning rate. Defaults to 0.001 for small models, less for large "
-            "ones, and a tenth of that with `--full`.",
+            "ones, pairs or rewards, and a tenth of that with `--full`.",
         ),
     ] = None
     max_length: Annotated[
@@ -103,7 +114,7 @@ class FinetuneOptions(LearnOptions):
         typer.Option(
             metavar="PART=NAME,...",
             help="Your own names for the parts of a record, which are prompt, response, context, "
-            "system, messages, tools and text.",
+            "system, messages, tools, text, chosen and rejected.",
         ),
     ] = None
     keep: Annotated[
@@ -171,7 +182,8 @@ class FinetuneOptions(LearnOptions):
             raise JobError("--lora cannot be combined with --full. Use one of them.")
         if self.bits not in (None, 32, 16, 8, 4):
             raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
-        rank = None if self.full else self.lora or DEFAULT_RANK
+        objective = self.objective_section()
+        rank = None if self.full else self.lora or (ONLINE_RANK if objective else DEFAULT_RANK)
         optional = {
             "validation": _fraction_or_file(self.validation),
             "columns": _columns(self.columns or []) or None,
@@ -185,13 +197,14 @@ class FinetuneOptions(LearnOptions):
             "trust_remote_code": self.trust_remote_code or None,
         }
         given = {key: value for key, value in optional.items() if value is not None}
-        return {"model": model, "train": data, "lora": rank, **given}
+        return {"model": model, "train": data, "lora": rank, **given, **objective}
 
     @property
     def forks_agents(self) -> bool:
         """Whether the options already show that local agent processes will hold the whole model."""
         has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
-        return has_processes and not (self.dry_run or self.stages or self.bits)
+        uses_stages = self.stages or self.bits or self.rewards or self.teacher
+        return has_processes and not (self.dry_run or uses_stages)
 
     def overrides(self) -> list[str]:
         """Return the options outside the `task` section as `key=value` overrides.
@@ -258,14 +271,17 @@ def finetune(
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Fine-tune a language model on conversations or texts.
+    """Fine-tune a language model on texts, preferences, rewards or a teacher.
 
     Records may hold `messages`, ShareGPT's `conversations`, Alpaca's `instruction` and `output`,
-    `prompt` and `completion`, `question` and `answer`, or `text`. The command writes the job file
-    NAME.yaml and trains it. For a gated model, set the variable `HF_TOKEN`.
+    `prompt` and `completion`, `question` and `answer`, or `text`. Records with `chosen` and
+    `rejected` are trained with DPO. With `--reward` or `--teacher`, the model responds to the
+    records' prompts itself. The command writes the job file NAME.yaml and trains it. For a gated
+    model, set the variable `HF_TOKEN`.
 
         coterie finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --name support
         coterie finetune models/base faq.csv --full --epochs 2
+        coterie finetune models/base problems.jsonl --reward number
     """
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
@@ -283,6 +299,10 @@ def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput
     from coterie.llm.example_text import example_lines
 
     heading = "This is the first example. Only the lines marked TRAINED count towards the loss."
+    if prepared.values["task"].keys() & {"grpo", "distillation"}:
+        heading = (
+            "This is the first prompt, without any tools. Only responses to it are trained on."
+        )
     warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
     write_output(
         {"job": str(path), "warnings": prepared.notes, "example": prepared.example},
@@ -315,6 +335,9 @@ def write_job(
         warn_if_newer_run(model, runs)
         task["model"] = folder = merged_model(earlier).as_posix()
         write_output(None, [f"The base model is the run {earlier.path}, saved in {folder}."])
+    if options.teacher and (earlier := find_earlier_run(options.teacher, runs)):
+        task["distillation"]["teacher"] = folder = merged_model(earlier).as_posix()
+        write_output(None, [f"The teacher is the run {earlier.path}, saved in {folder}."])
     if isinstance(task.get("validation"), str):
         task["validation"] = names_in_job(DataSource.of(task["validation"]))
     elif "validation" not in task and (held_out := source.held_out_split()):
@@ -372,9 +395,10 @@ class Finetuning:
         job, resume_path = choose_run(job, path, runs, options, write_output, is_generated=True)
         run = cls(job, resume_path, prepared, write_output, {})
         saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
-        if is_split(job, saved):
+        may_be_split = prepared.sample or options.stages or options.bits or options.memory
+        if is_split(job, saved) and may_be_split:
             return replace(run, serve_options=_serve_options(job))
-        if job.agents.local == 0 or job.engine.kind != "local":
+        if prepared.sample is None or job.agents.local == 0 or job.engine.kind != "local":
             return run
         write_output(None, ["Loading the model. The first download can take several minutes."])
         texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
@@ -386,7 +410,7 @@ class Finetuning:
         from coterie.launch.finetune import response_after
 
         texts = dict(self.texts)
-        if texts:
+        if texts and self.prepared.sample:
             texts["after"] = response_after(run_folder, self.prepared)
             texts["expected"] = self.prepared.sample.expected
         advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"

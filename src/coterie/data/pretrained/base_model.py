@@ -106,6 +106,11 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
             f"This run was trained on the revision {before.revision} of its base model. Remove "
             "`task.revision`, or start a new run."
         )
+    if type(spec.objective) is not type(before.objective):
+        raise JobError(
+            "The objective cannot change when a run resumes. Restore the sections `dpo`, `grpo` "
+            "and `distillation`, or start a new run with this run as its model."
+        )
     data_version = before.chat_options.data_version
     if spec.data_version not in (None, data_version):
         raise JobError(

@@ -6,7 +6,7 @@ The selection belongs to a thread, because a server's engine and its `predict` s
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -87,6 +87,11 @@ def attach(base: nn.Module, adapter: str, updates: Updates) -> None:
 
 def lora_update(layer: Any) -> Update | None:
     """Return the update of a PEFT layer, or None unless it is plain LoRA on a linear layer."""
+    return read() if (read := lora_reader(layer)) else None
+
+
+def lora_reader(layer: Any) -> Callable[[], Update] | None:
+    """Return a function that reads a plain LoRA layer's update, and keeps only its parameters."""
     from peft.tuners import lora
 
     if type(layer) is not lora.Linear or len(layer.active_adapters) != 1:
@@ -95,8 +100,12 @@ def lora_update(layer: Any) -> Update | None:
     is_plain = name in layer.lora_A and not (layer.lora_variant or layer.lora_bias[name])
     if not is_plain or layer.merged or layer.disable_adapters:
         return None
-    down_RI, up_OR = (part[name].weight.detach().float() for part in (layer.lora_A, layer.lora_B))
-    return Update(down_RI, up_OR * layer.scaling[name])
+    down_RI, up_OR, scaling = (
+        layer.lora_A[name].weight,
+        layer.lora_B[name].weight,
+        layer.scaling[name],
+    )
+    return lambda: Update(down_RI.detach().float(), up_OR.detach().float() * scaling)
 
 
 def adapts_only_dense_layers(model: nn.Module, blocks: Sequence[nn.Module]) -> bool:

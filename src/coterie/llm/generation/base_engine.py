@@ -258,4 +258,5 @@ def end_tokens(generation_config: Any, tokenizer: Any) -> frozenset[int]:
     """Return the tokens that end a response."""
     configured = generation_config.eos_token_id
     listed = configured if isinstance(configured, list) else [configured]
-    return frozenset({*listed, *end_token_ids(tokenizer)} - {None})
+    own = () if tokenizer is None else end_token_ids(tokenizer)
+    return frozenset({*listed, *own} - {None})

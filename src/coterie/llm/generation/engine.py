@@ -51,6 +51,7 @@ class EngineOptions:
     max_batch_tokens: int | None = None  # the tokens of one forward pass
     speculates: bool = True  # whether passes also verify drafted tokens
     draft: DraftModel | None = None  # Without it, drafts come only from lookup.
+    has_one_client: bool = False  # If so, response times may reveal what other prompts begin with.
 
 
 class Engine(BaseEngine):
@@ -61,6 +62,7 @@ class Engine(BaseEngine):
     `slow_path` says why, and the engine logs it as a warning.
 
     If several adapters are attached to the module, `adapters` gives the tokenizer of each.
+    Without a tokenizer, outputs have no text.
 
     Raises:
         UnsupportedModel: If the engine cannot reproduce what the module generates.
@@ -95,6 +97,7 @@ class Engine(BaseEngine):
             options.max_running,
             options.max_batch_tokens or default_batch_tokens,
             budgets=(budget,),
+            has_one_client=options.has_one_client,
         )
         self._speculator = Speculator(limits.vocabulary_size, options.speculates, options.draft)
         self._images = ImageResponses(module, context_tokens)

@@ -21,7 +21,7 @@ from coterie.llm.generation.adapters import (
     Update,
     Updates,
     add_selected,
-    lora_update,
+    lora_reader,
 )
 from coterie.machine.torch_internals import float16_product
 
@@ -44,6 +44,7 @@ class LinearWeights(NamedTuple):
     down_RI: Tensor
     up_OR: Tensor
     updates: Updates = MappingProxyType({})  # of several adapters, among which each call selects
+    read_update: Callable[[], Update] | None = None  # gives the present values of its adapter
 
     @classmethod
     def plain(cls, weight_OI: Tensor, bias_O: Tensor | None) -> LinearWeights:
@@ -66,12 +67,18 @@ class FastLinear(nn.Module):
             biases = [torch.zeros(len(w)) if b is None else b.float() for w, b, *_ in layers]
             self.bias_O = torch.cat(biases)
         # Adapters stay apart, because merged weights would not fit into 16 bits.
-        self._down_IR = torch.cat([layer.down_RI for layer in layers]).t()
-        ups = [layer.up_OR.t() / self.scale for layer in layers]
-        self._up_RO: Tensor = torch.block_diag(*ups)  # type: ignore[no-untyped-call]
+        self._adapters = [each.read_update or Update(each.down_RI, each.up_OR) for each in layers]
+        self.read_adapter()
         self._has_adapter = len(self._up_RO) > 0
         names = {name for layer in layers for name in layer.updates}
         self._updates = {name: _joined_update(layers, name, self.scale) for name in names}
+
+    def read_adapter(self) -> None:
+        """Join the present values of the layers' LoRA parameters."""
+        parts = [each() if callable(each) else each for each in self._adapters]
+        self._down_IR = torch.cat([each.down_RI for each in parts]).t()
+        ups = [each.up_OR.t() / self.scale for each in parts]
+        self._up_RO: Tensor = torch.block_diag(*ups)  # type: ignore[no-untyped-call]
 
     def unscaled(self, rows_TI: Tensor) -> Tensor:
         """Return the outputs without the bias, and divided by `scale`."""
@@ -229,6 +236,7 @@ def is_peft(layer: nn.Module) -> bool:
 
 
 def _lora_weights(layer: Any) -> LinearWeights | None:
-    if (update := lora_update(layer)) is None or (base := linear_weights(layer.base_layer)) is None:
+    if (read := lora_reader(layer)) is None or (base := linear_weights(layer.base_layer)) is None:
         return None
-    return base._replace(down_RI=update.down_RI, up_OR=update.up_OR)
+    down_RI, up_OR = read()
+    return base._replace(down_RI=down_RI, up_OR=up_OR, read_update=read)

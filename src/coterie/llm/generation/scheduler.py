@@ -154,6 +154,7 @@ class Scheduler:
     # One for each runner that computes the batches. A cache that is being copied is not counted.
     # By default, all caches together have room for `cache_tokens`.
     budgets: tuple[CacheBudget, ...] = ()
+    has_one_client: bool = False  # If so, prefixes are reused token by token.
 
     waiting: deque[Sequence] = field(default_factory=deque, init=False)
     running: list[Sequence] = field(default_factory=list, init=False)  # the oldest first
@@ -287,7 +288,7 @@ class Scheduler:
         """Return the sequence whose cache has the longest prefix of this one, and its length."""
         best, num_best = sequence, 0
         for other in self._sources(sequence):
-            num_shared = _shared_length(sequence, other)
+            num_shared = _shared_length(sequence, other, self.has_one_client)
             if self._rewind_tokens is not None and other.num_computed > self._rewind_tokens:
                 num_shared = max((n for n in other.snapshots if n <= num_shared), default=0)
             if num_shared > num_best:
@@ -383,8 +384,10 @@ class Scheduler:
         self._changes.append(Release(sequence.id))
 
 
-def _shared_length(new: Sequence, cached: Sequence) -> int:
-    """Return how many leading tokens of a sequence another has computed, in whole blocks.
+def _shared_length(new: Sequence, cached: Sequence, is_exact: bool = False) -> int:
+    """Return how many leading tokens of a sequence another has computed.
+
+    Unless `is_exact`, only whole blocks count.
 
     >>> _shared_length(Sequence(0, [1] * 40), Sequence(1, [1] * 35 + [2] * 5, num_computed=40))
     32
@@ -395,4 +398,6 @@ def _shared_length(new: Sequence, cached: Sequence) -> int:
         if new.tokens[length:end] != cached.tokens[length:end]:
             break
         length = end
+    while is_exact and length < limit and new.tokens[length] == cached.tokens[length]:
+        length += 1
     return length

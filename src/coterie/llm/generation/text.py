@@ -83,6 +83,8 @@ class TextStream:
         return text[len(before) :] if text.startswith(before) else self._decode(self._undecoded)
 
     def _decode(self, tokens: list[int]) -> str:
+        if self._tokenizer is None:
+            return ""
         text: str = self._tokenizer.decode(
             tokens,
             skip_special_tokens=self._request.skip_special_tokens,
@@ -93,7 +95,7 @@ class TextStream:
     def _end_of_prompt(self) -> list[int]:
         """Return the prompt's last whole characters, or nothing after a special token."""
         prompt = self._request.prompt
-        if prompt[-1] in self._tokenizer.all_special_ids:
+        if self._tokenizer is None or prompt[-1] in self._tokenizer.all_special_ids:
             return []
         ends = (list(prompt[-size:]) for size in range(1, MAX_CONTEXT_TOKENS + 1))
         return next((e for e in ends if (text := self._decode(e)) and REPLACEMENT not in text), [])

@@ -20,6 +20,7 @@ TRAINING_KEYS = ("task", "optimizer", "scheduler", "seed", "batch", "privacy", "
 FINETUNE_KEYS = (
     *("task.model", "task.lora", "optimizer", "seed"),
     *("task.train", "task.validation", "task.columns", "task.keep"),
+    *("task.grpo.rewards", "task.distillation.teacher"),
 )
 COPIED_KEYS = (*TRAINING_KEYS, "root", "script.path", "federation", "knowledge")
 # A run fills these in.

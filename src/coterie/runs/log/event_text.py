@@ -28,6 +28,7 @@ EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run
 
 BLANK = "–"
 MAX_LISTED = 12
+MAX_PROMPT_CHARS = 80  # of a sample response
 CLEARLY_SLOWER_RATIO = 0.95
 MIN_TIMESTAMP = 10**9  # No run takes this many steps.
 
@@ -320,6 +321,14 @@ def _format_outcome(event: Event) -> str:
     return text
 
 
+def _format_sample(event: Event) -> str:
+    prompt, response = (" ".join(text_of(event, key).split()) for key in ("prompt", "response"))
+    reward = number_of(event, "reward")
+    start = "" if len(prompt) <= MAX_PROMPT_CHARS else "... "
+    end = "" if reward is None else f" (reward {format_number(reward)})"
+    return f"{start}{prompt[-MAX_PROMPT_CHARS:]} → {response}{end}"
+
+
 def _format_checkpoint(event: Event) -> str:
     size, step = format_size(number_of(event, "num_bytes") or 0, "MB"), number_of(event, "step")
     seconds = format_duration(number_of(event, "seconds"))
@@ -352,7 +361,7 @@ _LABELS: Mapping[str, str] = {
 _TEXT_KINDS = (
     *("warning", "error", "trial", "placed", "noise", "kept", "quarantine", "quorum"),
     *("doubt", "takeover", "reach", "waiting", "grant", "peak_memory", "compression"),
-    *("approximate", "backup", "main_process", "mode", "ranks"),
+    *("approximate", "backup", "main_process", "mode", "ranks", "roles"),
 )
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),
@@ -371,6 +380,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "pause": lambda e: f"{text_of(e, 'member')} {format_duration(number_of(e, 'seconds'))}".strip(),
     "checkpoint": _format_checkpoint,
     "best": describe_best,
+    "sample": _format_sample,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     "trust": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     # Only the keys of `me.agree` have no spaces. Coterie itself agrees on values too often to show.

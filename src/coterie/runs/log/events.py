@@ -299,6 +299,40 @@ class Scores(Record, kind="scores"):
     """The duration of the evaluation."""
 
 
+class Responses(Record, kind="responses"):
+    """The responses of a step of GRPO or distillation are complete."""
+
+    steps: int
+    """The number of that step."""
+    reward: float | None
+    """Their mean reward, or null in distillation."""
+    useful: float
+    """The fraction of them that has a gradient. In GRPO, a group with equal rewards has none."""
+    cut_off: float
+    """The fraction of them that a limit has ended."""
+    tokens: float
+    """Their mean number of generated tokens."""
+    lag: float
+    """The mean number of steps by which their adapter was older than the learner's."""
+    generators: Mapping[str, int]
+    """The number of prompts to which each agent has responded."""
+    wait_s: float
+    """The time for which the learner has waited for them."""
+
+
+class SampleResponse(Record, kind="sample"):
+    """An evaluation has generated this response to a held-out prompt. Long texts are shortened."""
+
+    steps: int
+    """The number of optimizer steps so far."""
+    prompt: str
+    """The last message of the prompt."""
+    response: str
+    """The response, with its tool calls and their results."""
+    reward: float | None
+    """Its reward, or null in distillation."""
+
+
 class Checkpoint(Record, kind="checkpoint"):
     """A checkpoint was written."""
 
@@ -608,6 +642,17 @@ class Ranks(Record, kind="ranks"):
     """A description for the screen."""
     reasons: Sequence[str]
     """The reasons for this placement."""
+
+
+class Roles(Record, kind="roles"):
+    """The agents of GRPO or distillation have new roles."""
+
+    roles: Mapping[str, Sequence[str]]
+    """What each agent does: "learns", "generates" or "teaches"."""
+    text: str
+    """A description for the screen."""
+    reasons: Sequence[str]
+    """The reasons for these roles."""
 
 
 class RunWarning(Record, kind="warning"):

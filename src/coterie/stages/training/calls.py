@@ -23,6 +23,7 @@ class RemoteStage:
     compute_s: float = 0.0  # since the last report
     passes_s: float = 0.0  # of training, in the current period of `StepTimes`
     num_tokens: int = 0  # in those passes
+    service: str = "train"
 
     async def call(
         self,
@@ -34,6 +35,6 @@ class RemoteStage:
     ) -> Message:
         """Run a command of the agent's `TrainingStage`."""
         request = Message({**(values or {}), "version": self.version}, dict(tensors or {}))
-        response = await self.agent.call(f"train.{name}", request, priority, tickets)
+        response = await self.agent.call(f"{self.service}.{name}", request, priority, tickets)
         self.compute_s += response.values.get("compute_s", 0.0)
         return response

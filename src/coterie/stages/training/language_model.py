@@ -29,32 +29,86 @@ from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, sto
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.pool import RemoteAgent
+from coterie.stages.training.feed import Feed, FeedContext, StoredFeed
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.fine_tuning import LanguageModel
 
 
-class SplitLanguageModel:
-    """The `SplitTask` of a causal language model. Creating it reads no weights."""
+class PretrainedSplit:
+    """What all tasks on a pretrained language model share. Creating one reads no weights."""
 
     def __init__(self, job: Job) -> None:
-        spec = _spec_of(job)
+        spec = spec_of(job)
+        self.source = source = ModelSource.of(spec, job.root)
+        self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
+        self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
+        self._trains_all = spec.lora is None
+        self.trains_embedding = self._trains_all or self.size.ends.adapter_params > 0
+        self.scales_loss = spec.precision in ("auto", "float16")
+
+    def constants(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield the encoders and buffers, which make the checkpoint of all weights complete."""
+        if not self._trains_all:
+            return
+        model, weights = empty_model(self.source), open_weights(self.source)
+        state = model.state_dict(keep_vars=True)
+        for group in stored_groups(model, weights.index):
+            if not state[group.target].requires_grad:
+                for name, values in group.load(model, weights.read).items():
+                    yield name, values.to(state[name].dtype)
+
+    async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
+        """Give an agent the pretrained weights that it lacks, and describe the model."""
+        weights = await asyncio.to_thread(open_weights, self.source)
+        await provide_weights(agent, self.source, stored_names(self.source, shard, weights.index))
+        return self.source.to_json()
+
+    @staticmethod
+    def import_libraries(job: Job) -> None:
+        """Import transformers, and PEFT if the job trains an adapter."""
+        require_package("transformers", "a language model")
+        importlib.import_module("transformers.modeling_utils")
+        if spec_of(job).lora is not None:
+            require_package("peft", "LoRA")
+            importlib.import_module("peft")
+
+    @staticmethod
+    def build_shard(
+        job: Job, values: Mapping[str, Any], shard: Shard, bits: int, device: str
+    ) -> CausalShard:
+        """Build a shard from the pretrained weights."""
+        spec = spec_of(job)
+        source = accepted_source(job, values)
+        is_plain = spec.precision == "auto" and device == "cpu"  # as the planner assumes
+        dtype = torch.float32 if is_plain else training_dtype(spec.precision, device)
+        options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
+        return build_shard(source, shard, open_weights(source), options)
+
+
+class SplitLanguageModel(PretrainedSplit):
+    """The `SplitTask` of a causal language model that imitates responses or texts."""
+
+    def __init__(self, job: Job) -> None:
+        spec = spec_of(job)
         self.data = LanguageModel(job.name, spec, job.root)
         if self.data.has_images:
             raise JobError(unsupported("split/images"))
-        self._source = source = ModelSource.of(spec, job.root)
-        self.size, self.layout = split_size(source, spec.lora), trained_layout(source, spec.lora)
+        super().__init__(job)
         self.data.check_tokens(self.size.vocabulary_size)
         self.work = _work(self.data.examples.train, job.batch, spec)
-        self.num_stages, self.max_grad_norm = spec.stages, spec.max_grad_norm
-        self.trains_embedding = spec.lora is None or self.size.ends.adapter_params > 0
         self.allows_compression = spec.precision != "float32" and not job.exact
         self.warnings: Sequence[str] = self.data.examples.notes
-        self.scales_loss = spec.precision in ("auto", "float16")
         if spec.precision.endswith("16") and job.agents.local:  # This device may be slow in it.
             self.warnings = self.data.remarks(torch.nn.Identity())
-        self._can_pack = traits_of(source).can_pack
-        self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(source.config)
+        self._can_pack = traits_of(self.source).can_pack
+        self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(
+            self.source.config
+        )
+
+    def feed(self, context: FeedContext) -> Feed:
+        """Return the feed of the stored examples."""
+        return StoredFeed(self)
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Pack training examples. With dropout, each has its own row and therefore its own seed."""
@@ -81,47 +135,14 @@ class SplitLanguageModel:
         """Return the mean loss on the held-out examples."""
         return {TEST_LOSS: await stages.evaluate(self.validation_batches(max_tokens))}
 
-    def constants(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yield the encoders and buffers, which make the checkpoint of all weights complete."""
-        if not self.work.trains_all:
-            return
-        model, weights = empty_model(self._source), open_weights(self._source)
-        state = model.state_dict(keep_vars=True)
-        for group in stored_groups(model, weights.index):
-            if not state[group.target].requires_grad:
-                for name, values in group.load(model, weights.read).items():
-                    yield name, values.to(state[name].dtype)
 
-    async def provide(self, agent: RemoteAgent, shard: Shard) -> Mapping[str, Any]:
-        """Give an agent the pretrained weights that it lacks, and describe the model."""
-        weights = await asyncio.to_thread(open_weights, self._source)
-        await provide_weights(agent, self._source, stored_names(self._source, shard, weights.index))
-        return self._source.to_json()
-
-    @staticmethod
-    def import_libraries(job: Job) -> None:
-        """Import transformers, and PEFT if the job trains an adapter."""
-        require_package("transformers", "a language model")
-        importlib.import_module("transformers.modeling_utils")
-        if _spec_of(job).lora is not None:
-            require_package("peft", "LoRA")
-            importlib.import_module("peft")
-
-    @staticmethod
-    def build_shard(
-        job: Job, values: Mapping[str, Any], shard: Shard, bits: int, device: str
-    ) -> CausalShard:
-        """Build a shard from the pretrained weights."""
-        spec = _spec_of(job)
-        # The agent's owner has accepted the job, so only the job can allow a model's code.
-        source = ModelSource.from_json({**values, "trust_remote_code": spec.trust_remote_code})
-        is_plain = spec.precision == "auto" and device == "cpu"  # as the planner assumes
-        dtype = torch.float32 if is_plain else training_dtype(spec.precision, device)
-        options = ShardOptions(bits, spec.lora, spec.lora is None, job.seed, device, dtype)
-        return build_shard(source, shard, open_weights(source), options)
+def accepted_source(job: Job, values: Mapping[str, Any]) -> ModelSource:
+    """Read a model's description. Only the job that the agent has accepted can allow its code."""
+    return ModelSource.from_json({**values, "trust_remote_code": spec_of(job).trust_remote_code})
 
 
-def _spec_of(job: Job) -> LanguageModelSpec:
+def spec_of(job: Job) -> LanguageModelSpec:
+    """Return the `task` section of a job that trains a language model."""
     assert isinstance(job.task, LanguageModelSpec)
     return job.task
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from coterie.errors import CheckpointError, NonFiniteError, TrainingError
 from coterie.llm.seeds import named_seed, private_random_state
@@ -27,7 +27,7 @@ from coterie.stages.training.compression import choose_codec
 from coterie.stages.training.placement import Placement
 from coterie.stages.training.snapshot import Snapshot
 from coterie.stages.training.step import Pipelines
-from coterie.stages.training.task import SplitTask
+from coterie.stages.training.task import SplitTask, StoredTask
 from coterie.training.loss_scale import LossScale
 from coterie.training.random_state import initial_seed
 from coterie.training.sharded_state import ShardedState
@@ -36,13 +36,15 @@ from coterie.transport.data.calls import CallLost
 SNAPSHOT_FRACTION = 0.03  # of the training time, during which a snapshot is in transit
 MAX_LOSSES_IN_A_ROW = 10
 
+Operation = Callable[[Pipelines, int], Awaitable[Result]]  # also gets the tokens of a micro-batch
+
 
 @dataclass(frozen=True)
 class Step:
     """Everything that determines an optimizer step, besides the state before it."""
 
     number: int  # counted from 1
-    indices: Sequence[int]
+    samples: Sequence[Any]  # from the feed
     groups: Sequence[Mapping[str, Any]]  # the optimizer's hyperparameters
     seed: int
 
@@ -101,15 +103,17 @@ class SplitLearner:
         assert self._pipelines is not None
         self._placement.step_times.add_step(seconds)
         report = self._placement.report
-        await report.add_step(self._pipelines, step.number, len(step.indices), seconds)
+        await report.add_step(self._pipelines, step.number, len(step.samples), seconds)
         return loss
 
-    async def evaluate(self) -> dict[str, float]:
-        """Return the metrics on the held-out samples, without compression."""
+    async def evaluate(self, score: Operation[dict[str, float]]) -> dict[str, float]:
+        """Return the metrics on the held-out samples, and choose the compression again."""
         self._codec = None
-        return await self._surviving(
-            lambda pipelines: self._task.score(pipelines, self._micro_tokens)
-        )
+        return await self.run(score)
+
+    async def run(self, operation: Operation[Result]) -> Result:
+        """Run an operation that changes no weights. It is repeated if an agent is lost."""
+        return await self._surviving(lambda pipelines: operation(pipelines, self._micro_tokens))
 
     async def snapshot(self) -> ShardedState:
         """Return the current state, from which later losses are recovered."""
@@ -179,7 +183,7 @@ class SplitLearner:
         began_s = time.perf_counter()
         with private_random_state(), initial_seed(named_seed(step.seed, step.number)):
             # A replayed step must augment its samples in the same way.
-            batches = self._task.micro_batches(step.indices, self._micro_tokens)
+            batches = self._task.micro_batches(step.samples, self._micro_tokens)
         seed, is_scaled = f"{step.seed}/{step.number}", self._task.scales_loss
         for scale in self._loss_scale.candidates() if is_scaled else [1.0]:
             loss, norm = await pipelines.compute_gradient(batches, seed, codec, scale)
@@ -202,7 +206,7 @@ class SplitLearner:
         if not (plan and plan.is_link_bound and self._task.allows_compression):
             return EXACT
         if self._codec is None:
-            held_out = self._task.validation_batches(self._micro_tokens)
+            held_out = cast(StoredTask, self._task).validation_batches(self._micro_tokens)
             self._codec, reason = await choose_codec(pipelines, held_out)
             self._placement.report.log_compression(self._codec, reason)
         return self._codec

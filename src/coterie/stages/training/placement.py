@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 
@@ -33,6 +33,8 @@ SPARE_SLACK_FACTOR = 1.5
 MIN_MOVE_S = 5.0  # Even a small model has to warm up again.
 UNBALANCED = "the stages were unbalanced"
 
+Narrow = Callable[[Sequence[StageMachine]], Sequence[StageMachine]]
+
 
 @dataclass(frozen=True)
 class _Choice:
@@ -52,6 +54,7 @@ class Placement:
     """Decides which agent holds which shard, and loads the shards.
 
     Unless it `expects_agents` from other machines, a first plan that does not fit is an error.
+    `narrow` leaves out the machines and the memory that other roles need.
     """
 
     def __init__(
@@ -61,9 +64,10 @@ class Placement:
         work: Training,
         log: events.Log,
         expects_agents: bool = False,
+        narrow: Narrow = lambda machines: machines,
     ) -> None:
         self._pool, self._task, self._work, self._log = pool, task, work, log
-        self._expects_agents = expects_agents
+        self._expects_agents, self._narrow = expects_agents, narrow
         self.report = SplitReport(task, log)
         self.plan: SplitPlan | None = None
         self._version = 0
@@ -171,7 +175,13 @@ class Placement:
         if plan is None or not self._working <= set(agents.values()):
             return ""
         size, provide = self._task.size, self._task.provide
-        found = await asyncio.to_thread(rebalance, size, self._work, machines, plan, evidence)
+        try:
+            own = await asyncio.to_thread(self._narrow, machines)
+        except NotEnoughMemory:
+            return ""
+        if not {stage.agent for stage in plan.stages} <= {each.name for each in own}:
+            return ""
+        found = await asyncio.to_thread(rebalance, size, self._work, own, plan, evidence)
         if found is None:
             return ""
         self._num_rebalances += 1
@@ -272,9 +282,8 @@ class Placement:
         size, num_stages = self._task.size, self._task.num_stages
         # An agent that has connected again may have another speed, so it counts as a new one.
         known = {each.name: f for each, f in self._slowdowns.items() if not each.is_lost}
-        plan = await asyncio.to_thread(
-            plan_split, size, self._work, calibrated(machines, known), num_stages, self.plan
-        )
+        own = calibrated(await asyncio.to_thread(self._narrow, machines), known)
+        plan = await asyncio.to_thread(plan_split, size, self._work, own, num_stages, self.plan)
         return _Choice(plan, agents, _limits(machines), self._slowdowns)
 
     async def _wait_for_plan(self) -> _Choice:

@@ -18,6 +18,7 @@ from coterie.config.job import parse_job
 from coterie.errors import Aborted
 from coterie.machine.memory_limit import release_freed_memory, releasing_above
 from coterie.model_split import Shard
+from coterie.shards.objective import ObjectiveShard
 from coterie.shards.own_model import OwnShard
 from coterie.stages.training.codecs import decode, encode, gradient_codec
 from coterie.stages.training.state import GRADIENT, WEIGHT, packed, unpacked
@@ -148,7 +149,9 @@ class TrainingStage:
         def compute(hidden: Tensor | None = None) -> Tensor:
             hidden = self._run_blocks(request, self._embed(request) if hidden is None else hidden)
             targets = request.tensors["label_positions"], request.tensors["labels"]
-            return self._held.shard.summed_loss(hidden, *targets) / float(request.values["divisor"])
+            inputs = {name: request.tensors[name] for name in request.values.get("loss_inputs", ())}
+            summed = self._held.shard.summed_loss(hidden, *targets, **inputs)
+            return summed / float(request.values["divisor"])
 
         loss = self._forward(request, compute)
         gradient = self._backward(request, None) if loss.requires_grad else {}
@@ -163,6 +166,20 @@ class TrainingStage:
             hidden = self._run_blocks(request, decode(request.tensors, self._context.device))
             outputs = shard.outputs(hidden, request.tensors["positions"])
         return Message(tensors={"outputs": outputs.cpu()})
+
+    @_of_current_plan
+    @torch.no_grad()
+    def score(self, request: Message) -> Message:
+        """Run the last stage, and return the log-probabilities of the labels or the top tokens."""
+        shard, values, tensors = self._held.shard, request.values, request.tensors
+        assert isinstance(shard, ObjectiveShard)
+        has_input = "hidden" in tensors
+        hidden = decode(tensors, self._context.device) if has_input else self._embed(request)
+        scored = self._run_blocks(request, hidden), tensors["label_positions"]
+        if "num_top" not in values:
+            return Message(tensors={"logprobs": shard.logprobs(*scored, tensors["labels"]).cpu()})
+        logprobs_LK, tokens_LK = shard.top_logprobs(*scored, values["num_top"], values["limit"])
+        return Message(tensors={"logprobs": logprobs_LK.cpu(), "tokens": tokens_LK.cpu()})
 
     def _forward(self, request: Message, compute: Callable[..., Tensor]) -> Tensor:
         values, received = request.values, []
@@ -196,7 +213,9 @@ class TrainingStage:
         )
 
     def _in_mode(self, request: Message) -> TrainedShard:
-        if self._held.shard.model.training != request.values["trains"]:
+        if isinstance(self._held.shard, ObjectiveShard):
+            self._held.shard.use_adapter(request.values.get("uses_adapter", True))
+        elif self._held.shard.model.training != request.values["trains"]:
             self._held.shard.model.train(request.values["trains"])
         return self._held.shard
 
@@ -283,6 +302,16 @@ class TrainingStage:
             flat = torch.zeros(stop - start) if value is None else value.reshape(-1)[start:stop]
             tensors[str(number)] = flat
         return Message(tensors=tensors)
+
+    @_of_current_plan
+    def read_weights(self, request: Message) -> Message:
+        """Return all trained weights as one vector, optionally rounded to bfloat16."""
+        parameters = self._held.parameters
+        vector = torch.cat(
+            [each.detach().flatten() for each in parameters.values()] or [torch.empty(0)]
+        )
+        vector = vector.bfloat16() if request.values["is_rounded"] else vector
+        return Message({"names": [*parameters]}, {"vector": vector})
 
     @_of_current_plan
     def write(self, request: Message) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from coterie.stages.chain import Hop, run_chain
@@ -25,12 +26,21 @@ from coterie.stages.training.codecs import EXACT
 from coterie.stages.training.state import packed, sum_gradients
 from coterie.stages.training.task import StageBatch
 from coterie.stages.wire import Message, Tickets
+from coterie.types import Layout
 
 # Lower priorities run first. Embeddings are cheap, and the first stage waits for them.
 # Forward passes feed the later stages, and leave backward passes to fill the end of a step.
 EMBED, FORWARD, BACKWARD = range(3)
 NUM_EMBEDDED_AHEAD = 2
 CLIP_EPSILON = 1e-6  # as in `clip_grad_norm_`
+_EVALUATION: Mapping[str, Any] = {
+    "trains": False,
+    "needs_gradient": False,
+    "codec": EXACT,
+    "arguments": {},
+    "number": 0,
+    "seed": 0,
+}
 
 
 @dataclass(frozen=True)
@@ -57,6 +67,28 @@ class Pipelines:
         return await run_all(
             schedules[n % len(schedules)].predict(inputs) for n, inputs in enumerate(batches)
         )
+
+    async def score(
+        self, batches: Sequence[StageBatch], options: Mapping[str, Any]
+    ) -> list[dict[str, Tensor]]:
+        """Return the log-probabilities of each micro-batch. See `TrainingStage.score`."""
+        schedules = [_Schedule(replica, self.routes, False) for replica in self.replicas]
+        assigned = assign([len(batch.inputs) for batch in batches], self.shares)
+        owners = {n: each for each, own in zip(schedules, assigned, strict=True) for n in own}
+        return await run_all(owners[n].score(each, options) for n, each in enumerate(batches))
+
+    async def read_weights(self, layout: Layout, is_exact: bool) -> Tensor:
+        """Return the trained weights as one vector. Joined stages may send them in 16 bits."""
+        sizes, parts = dict(zip(layout.names, map(math.prod, layout.shapes), strict=True)), {}
+        for response in await run_all(
+            stage.call("read_weights", {"is_rounded": not (is_exact or stage.agent.is_local)})
+            for stage in self.replicas[0]
+        ):
+            names, vector = response.values["names"], response.tensors["vector"].float()
+            parts |= dict(
+                zip(names, vector.split_with_sizes([sizes[n] for n in names]), strict=True)
+            )
+        return torch.cat([parts[name] for name in layout.names])
 
     async def compute_gradient(
         self, batches: Sequence[StageBatch], seed: str, codec: str = EXACT, loss_scale: float = 1.0
@@ -142,6 +174,7 @@ class _Schedule:
         positions = {"positions": batch.positions}
         inputs = {"inputs": batch.inputs, **positions}
         labels = {"label_positions": batch.label_positions, "labels": batch.labels, **positions}
+        labels, values["loss_inputs"] = labels | dict(batch.loss_inputs), [*batch.loss_inputs]
         last, hops = self._last, []
         if self._earlier:
             hops.append(_hop(last, "embed", Message(values, inputs), EMBED))
@@ -164,8 +197,7 @@ class _Schedule:
 
     async def predict(self, inputs: Tensor) -> Tensor:
         """Return the model's outputs in evaluation mode."""
-        values = {"trains": False, "needs_gradient": False, "codec": EXACT, "arguments": {}}
-        request = Message({**values, "number": 0, "seed": 0}, {"positions": inputs})
+        request = Message(dict(_EVALUATION), {"positions": inputs})
         hops = [
             _hop(self._last, "embed", request, EMBED),
             *(_hop(stage, "forward", request, FORWARD) for stage in self._earlier),
@@ -174,6 +206,20 @@ class _Schedule:
         async with self._started:
             responses = await run_chain(self._routes, hops, Message(tensors={"inputs": inputs}))
         return responses[-1].tensors["outputs"]
+
+    async def score(self, batch: StageBatch, options: Mapping[str, Any]) -> dict[str, Tensor]:
+        """Return the log-probabilities of a micro-batch in evaluation mode."""
+        values, positions = {**_EVALUATION, **options}, {"positions": batch.positions}
+        inputs = {"inputs": batch.inputs, **positions}
+        labels = {"label_positions": batch.label_positions, "labels": batch.labels, **inputs}
+        hops = [
+            _hop(each, "forward", Message(values, positions), FORWARD) for each in self._earlier
+        ]
+        if hops:
+            hops.insert(0, _hop(self._last, "embed", Message(values, inputs), EMBED))
+        hops.append(_hop(self._last, "score", Message(values, labels), FORWARD))
+        async with self._started:
+            return (await run_chain(self._routes, hops, Message()))[-1].tensors
 
 
 def _hop(

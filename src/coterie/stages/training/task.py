@@ -11,9 +11,10 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.model_split import ModelSize, Shard, Training
 from coterie.stages.pool import RemoteAgent
-from coterie.tasks.base import IndexedTask
+from coterie.stages.training.feed import Feed, FeedContext
 from coterie.tasks.building.references import instantiate
 from coterie.training.shard_optimizer import OptimizerFactory
 from coterie.types import Layout
@@ -22,6 +23,8 @@ from coterie.types import Layout
 TASK_TYPES = {
     "language_model": "coterie.stages.training.language_model:SplitLanguageModel",
     "supervised": "coterie.stages.training.own_model:SplitOwnModel",
+    "dpo": "coterie.stages.post_training.preferences:PreferenceTask",
+    "online": "coterie.stages.post_training.judges:JudgedTask",
 }
 
 
@@ -35,6 +38,7 @@ class StageBatch:
     labels: Tensor
     weight: float  # the number of terms in its summed loss
     arguments: Mapping[str, Any] = field(default_factory=dict)  # JSON values for `run_blocks`
+    loss_inputs: Mapping[str, Tensor] = field(default_factory=dict)  # for `summed_loss`
 
 
 class TrainedShard(Protocol):
@@ -81,17 +85,14 @@ class SplitTask(Protocol):
     def __init__(self, job: Job) -> None: ...
 
     @property
-    def data(self) -> IndexedTask:
-        """The ordinary task, whose model is never built."""
+    def data(self) -> Any:
+        """The ordinary task, whose model is never built, or the data of a post-training job."""
 
-    def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
-        """Divide training samples. With dropout, the result must not depend on `max_tokens`."""
+    def feed(self, context: FeedContext) -> Feed:
+        """Return the source of each step's samples, which also evaluates."""
 
-    def validation_batches(self, max_tokens: int) -> list[StageBatch]:
-        """Divide the held-out samples."""
-
-    async def score(self, stages: Evaluator, max_tokens: int) -> dict[str, float]:
-        """Return the metrics on the held-out samples."""
+    def micro_batches(self, samples: Sequence[Any], max_tokens: int, /) -> list[StageBatch]:
+        """Divide a feed's samples. With dropout, the result must not depend on `max_tokens`."""
 
     def constants(self) -> Iterable[tuple[str, Tensor]]:
         """Return the tensors that are not trained, but belong in a checkpoint."""
@@ -110,10 +111,23 @@ class SplitTask(Protocol):
         """Build a shard with its initial weights."""
 
 
+class StoredTask(SplitTask, Protocol):
+    """A task whose samples are stored. Only such a task may allow compression."""
+
+    def validation_batches(self, max_tokens: int) -> list[StageBatch]:
+        """Divide the held-out samples."""
+
+    async def score(self, stages: Evaluator, max_tokens: int) -> dict[str, float]:
+        """Return the metrics on the held-out samples."""
+
+
 def split_task_type(job: Job) -> type[SplitTask]:
     """Return the class that describes a job's task."""
     assert job.task is not None
-    found: type[SplitTask] = pkgutil.resolve_name(TASK_TYPES[job.task.kind])
+    kind: str = job.task.kind
+    if isinstance(job.task, LanguageModelSpec) and job.task.objective:
+        kind = "dpo" if job.task.dpo else "online"
+    found: type[SplitTask] = pkgutil.resolve_name(TASK_TYPES[kind])
     return found
 
 

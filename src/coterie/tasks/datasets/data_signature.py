@@ -19,6 +19,7 @@ from coterie.tasks.fine_tuning import LanguageModel
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.multi_task.task import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
+from coterie.tasks.post_training import PostTrainingData
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.sharing.datasets import RemoteSamples
 from coterie.tasks.unsupervised.contrastive import Contrastive
@@ -48,7 +49,7 @@ def describe_data(task: IndexedTask) -> Signature:
     >>> describe_data(Supervised("eye", torch.nn.Linear(2, 2), pairs, pairs)).inputs
     (InputTensor(name='input', datatype='FP32', shape=(2,)),)
     """
-    if isinstance(task, LanguageModel):
+    if isinstance(task, LanguageModel | PostTrainingData):
         return task.signature
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()

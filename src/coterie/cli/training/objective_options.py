@@ -1,0 +1,77 @@
+"""The options of `coterie finetune` that choose rewards, a teacher or tools."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import typer
+
+from coterie.errors import JobError
+
+
+@dataclass(frozen=True)
+class ObjectiveOptions:
+    """Options that become the section `task.grpo` or `task.distillation`."""
+
+    rewards: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--reward",
+            metavar="REWARD",
+            help="Train with GRPO on a reward: `exact`, `number`, `regex:PATTERN`, `schema:FILE`, "
+            "or a function such as `rewards.py:score`. Repeat it to sum several.",
+        ),
+    ] = None
+    teacher: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Distil a model with the same vocabulary, which scores the generated tokens.",
+        ),
+    ] = None
+    teacher_bits: Annotated[
+        int | None,
+        typer.Option(metavar="32|16|8|4", help="Store the teacher's weights in this many bits."),
+    ] = None
+    tools: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--tool",
+            metavar="FILE.py:NAME",
+            help="A Python function that the model may call while it responds. It can be repeated.",
+        ),
+    ] = None
+    group_size: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="The responses to each prompt. Defaults to 8 with rewards, and 1 with a teacher.",
+        ),
+    ] = None
+    max_new_tokens: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, help="Cut generated responses off after N tokens. Defaults to 256."
+        ),
+    ] = None
+
+    def objective_section(self) -> dict[str, Any]:
+        """Return the keys that these options add to the job's `task`.
+
+        >>> ObjectiveOptions(rewards=["number"], group_size=4).objective_section()
+        {'grpo': {'rewards': ['number'], 'group_size': 4}}
+        """
+        if self.rewards and self.teacher:
+            raise JobError("--reward cannot be combined with --teacher. Use one after the other.")
+        if self.teacher_bits and not self.teacher:
+            raise JobError("--teacher-bits needs a teacher. Add --teacher MODEL.")
+        names = ("rewards", "teacher", "teacher_bits", "tools", "group_size", "max_new_tokens")
+        given = {name: value for name in names if (value := getattr(self, name))}
+        if given and not (self.rewards or self.teacher):
+            raise JobError(
+                "--tool, --group-size and --max-new-tokens concern responses that the model "
+                "generates during training. Add --reward or --teacher, or remove them."
+            )
+        return {"grpo" if self.rewards else "distillation": given} if given else {}

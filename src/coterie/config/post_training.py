@@ -1,0 +1,82 @@
+"""The sections of a job that trains a language model on preferences, rewards or a teacher."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from coterie.config.fields import CallableRef, Flag, JobSection, Positive
+
+REWARD, CUT_OFF = "reward", "cut_off"  # the metrics of held-out responses
+
+Count = Annotated[int, Field(strict=True, ge=1)]
+Name = Annotated[str, Field(min_length=1)]
+
+
+class ObjectiveSpec(JobSection):
+    """The keys that all objectives have."""
+
+    loss: CallableRef | None = None
+    """Your own loss, as `module:function`. It takes the arguments of the function `loss` that it
+    replaces in `coterie.llm.objectives`."""
+
+
+class DpoSpec(ObjectiveSpec):
+    """Direct preference optimisation on pairs of a chosen and a rejected response."""
+
+    beta: Positive = 0.1
+    """The strength with which the model is held close to the base model."""
+
+
+class OnlineSpec(ObjectiveSpec):
+    """The keys of the objectives that train on the model's own responses."""
+
+    group_size: Count = 1
+    """The number of responses that are sampled for each prompt."""
+    max_new_tokens: Count = 256
+    """The number of tokens after which a response is cut off, summed over its turns."""
+    max_lag: Annotated[int, Field(strict=True, ge=0, le=64)] = 4
+    """The number of steps by which a generator's adapter may be older than the learner's. With
+    `exact`, it is 0."""
+    evaluate_every: Count = 20
+    """The number of steps between evaluations on the held-out prompts."""
+    tools: list[Name] = Field(default_factory=list)
+    """The Python functions that the model may call, such as `tools.py:search`."""
+    max_turns: Count = 4
+    """The number of times that the model may speak in one response with tools."""
+
+
+class GrpoSpec(OnlineSpec):
+    """Group relative policy optimisation, which favours the responses with higher rewards."""
+
+    rewards: Annotated[list[Name], Field(min_length=1)]
+    """The rewards that are summed: `exact`, `number`, `regex:PATTERN`, `schema:FILE`, or functions
+    such as `rewards.py:score`."""
+    group_size: Annotated[int, Field(strict=True, ge=2)] = 8
+    """The number of responses that are sampled for each prompt, and compared with each other."""
+    clip_low: Annotated[float, Field(strict=True, gt=0, le=1)] = 0.2
+    """A token is discouraged until its probability has fallen by this fraction."""
+    clip_high: Positive = 0.28
+    """A token is encouraged until its probability has risen by this fraction."""
+    max_ratio: Annotated[float, Field(strict=True, gt=1, allow_inf_nan=False)] = 4.0
+    """The largest ratio of the learner's probability to the generator's that gets a gradient."""
+    scale_rewards: Flag = False
+    """Whether advantages are divided by the standard deviation of their group's rewards."""
+
+
+class DistillationSpec(OnlineSpec):
+    """On-policy distillation, in which a teacher scores the tokens that the model generates."""
+
+    teacher: Name
+    """The Hub ID or folder of a model with the same vocabulary."""
+    teacher_bits: Literal[32, 16, 8, 4] | None = None
+    """The bits in which the teacher's weights are stored. The default is that of its files."""
+    teacher_stages: Count | None = None
+    """The number of agents among which the teacher is split. By default, it is split only if it
+    does not fit on one."""
+    top_k: Count = 20
+    """The number of the teacher's most likely tokens that are compared one by one. All other tokens
+    count as one."""
+    divergence: Literal["forward", "reverse"] = "forward"
+    """`forward` minimises KL(teacher ‖ model), and `reverse` minimises KL(model ‖ teacher)."""

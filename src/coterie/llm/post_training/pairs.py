@@ -1,0 +1,124 @@
+"""Tokenizes the preference pairs of a job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.data_file import DataFile
+from coterie.data.progress import progress
+from coterie.data.sources import reading
+from coterie.llm.chat_endings import Endings
+from coterie.llm.chat_examples import IGNORED, Example
+from coterie.llm.chat_marks import Marks
+from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate
+from coterie.llm.chat_tokens import TokenizedFile, size_of
+from coterie.llm.chats import Chat, note_fields, note_places
+from coterie.llm.choose_options import choose_options
+from coterie.llm.image_examples import ExampleTokens
+from coterie.llm.post_training.pair_forms import pair_headers, parse_pair
+from coterie.llm.post_training.records import RecordReader
+from coterie.llm.template_options import Options, check_options
+
+Parsed = tuple[Chat, Chat, list[str]]
+
+
+class Pair(NamedTuple):
+    """The examples of two responses. A template may need several for the turns of one response."""
+
+    chosen: Sequence[Example]
+    rejected: Sequence[Example]
+
+    @property
+    def prompt(self) -> bytes:
+        """The tokens before the first response."""
+        first = self.chosen[0]
+        return first["input_ids"][: (first["labels"] != IGNORED).argmax()].tobytes()
+
+
+@dataclass(frozen=True)
+class Pairs:
+    """The pairs of a job, with warnings for the user."""
+
+    train: list[Pair]
+    validation: list[Pair]
+    notes: Sequence[str]
+    template_options: Options
+
+
+def load_pairs(
+    spec: LanguageModelSpec,
+    root: str | Path,
+    tokenizer: Any,
+    max_length: int,
+    stop_ids: Collection[int],
+) -> Pairs:
+    """Read, tokenize and split a job's pairs. Raise JobError for a bad file or record."""
+    options = spec.chat_options
+    reader = RecordReader[Parsed](spec, root, pair_headers(options))
+
+    def parse(place: str, record: Any) -> Parsed:
+        return parse_pair(place, record, options)
+
+    check_options(tokenizer, spec.template_options)
+    tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+    template = ChatTemplate(tokenizer, spec.template_options, spec.template_date)
+    train = reader.read(spec.train, parse, is_training=True)
+    held_out = reader.read(names, parse, False) if (names := reader.validation_files) else []
+    chats = [each[0] for _, parsed in train for each in parsed]
+    template = template.with_variables(choose_options(template, Endings(template, stop_ids), chats))
+    tokenizing = _Tokenizing(reader, template, Endings(template, stop_ids), max_length)
+    parts = ([p for each in files for p in tokenizing.pairs(*each)] for files in (train, held_out))
+    train_pairs, validation = reader.split(next(parts), next(parts), lambda pair: pair.prompt)
+    return Pairs(train_pairs, validation, reader.notes, dict(template.variables))
+
+
+@dataclass(frozen=True)
+class _Tokenizing:
+    reader: RecordReader[Parsed]
+    template: ChatTemplate
+    endings: Endings
+    max_length: int
+
+    def pairs(self, file: DataFile, parsed: Sequence[Parsed]) -> list[Pair]:
+        """Return the pairs whose responses still differ after truncation."""
+        sides = [
+            (replace(a, place=f"{a.place} (chosen)"), replace(b, place=f"{b.place} (rejected)"))
+            for a, b, _ in parsed
+        ]
+        chats = [chat for both in sides if all(c.responses for c in both) for chat in both]
+        examples = self._examples(file, chats) if chats else {}
+        pairs, skipped = [], []
+        for (chosen, *_), both in zip(parsed, sides, strict=True):
+            pair = Pair(*(examples.get(chat.place, ()) for chat in both))
+            first, second = ([each["input_ids"].tobytes() for each in side] for side in pair)
+            if first and second and first != second:
+                pairs.append(pair)
+            else:
+                skipped.append(chosen.place)
+        text = (
+            f"Skipped {len(skipped):,} pairs in which a response is empty, or both are equal "
+            f"within {self.max_length:,} tokens"
+        )
+        is_ignored = Marks(self.reader.spec.chat_options).is_ignored
+        unused = dict.fromkeys(n for *_, names in parsed for n in names if not is_ignored(n))
+        self.reader.note(file, note_places(text, skipped))
+        self.reader.note(file, note_fields("These fields are not used for training", unused))
+        return pairs
+
+    def _examples(self, file: DataFile, chats: Sequence[Chat]) -> dict[str, list[Example]]:
+        """Return the examples of each conversation by its place."""
+        with reading(file), progress(f"Tokenizing {file}", sum(map(size_of, chats))) as advance:
+            data = TokenizedFile(chats, self.template, self.endings, self.max_length, advance)
+        self.reader.note(file, data.notes())
+        return {chat.place: [*map(_example, tokens)] for chat, tokens in data.records}
+
+
+def _example(tokens: ExampleTokens) -> Example:
+    ids = tokens.ids.astype(np.int64)
+    return Example(input_ids=ids, labels=np.where(tokens.is_label, ids, IGNORED))

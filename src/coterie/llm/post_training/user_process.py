@@ -1,0 +1,96 @@
+"""Runs the user's rewards and tools in a child process on the owner's machine.
+
+There they have a main thread, which libraries with signal-based time-outs need, and neither a long
+call nor a crash stops the coordinator. Requests and responses are lines of JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from coterie.errors import JobError, UserCodeError
+from coterie.llm.post_training.user_code import UserCode
+from coterie.machine.child_process import describe_exit
+from coterie.machine.parent_process import die_with_parent
+
+
+class RewardError(UserCodeError):
+    """A reward or a tool has failed. No weights have changed since the last complete step."""
+
+
+class UserProcess:
+    """Calls the methods of a `UserCode`, one at a time. Raises RewardError if it cannot load."""
+
+    def __init__(self, root: str, rewards: Sequence[str], tools: Sequence[str]) -> None:
+        self._lock = threading.Lock()
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", __name__, str(os.getpid())],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,  # Ctrl-C lets the run finish its step.
+        )
+        try:
+            self.call("load", root, rewards, tools)
+        except BaseException:
+            self.close()
+            raise
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call a method and wait for its result."""
+        requests, responses = self._process.stdin, self._process.stdout
+        assert requests is not None
+        assert responses is not None
+        with self._lock:
+            line = b""
+            with suppress(OSError, ValueError):
+                requests.write(json.dumps([method, arguments], default=str).encode() + b"\n")
+                requests.flush()
+                line = responses.readline()
+        if not line:
+            raise RewardError(
+                f"The process of the rewards and tools {describe_exit(self._process.wait())}. See "
+                "`coterie logs` for its output, correct the functions, and resume the run."
+            )
+        error, result = json.loads(line)
+        if error:
+            raise RewardError(error)
+        return result
+
+    def close(self) -> None:
+        """End the process, even during a call."""
+        self._process.kill()
+        self._process.wait()
+        for pipe in filter(None, (self._process.stdin, self._process.stdout)):
+            with suppress(OSError):
+                pipe.close()
+
+
+def main(parent_pid: int) -> None:
+    """Respond to requests until the parent closes the pipe."""
+    die_with_parent(parent_pid)
+    requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "w")
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(2, 1)  # What the functions print goes to the log.
+    code: UserCode | None = None
+    for method, arguments in map(json.loads, requests):
+        error, result = "", None
+        try:
+            if code is None:
+                code = UserCode(*arguments)
+            else:
+                result = getattr(code, method)(*arguments)
+        except JobError as failure:
+            error = str(failure)
+        sys.stdout.flush()
+        print(json.dumps([error, result]), file=responses, flush=True)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

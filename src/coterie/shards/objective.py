@@ -1,0 +1,89 @@
+"""A shard whose loss is a function of log-probabilities, as in DPO, GRPO and distillation.
+
+Shape suffixes: T tokens of a row, L labels, K tokens that are scored for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.llm.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.token_tree import TokenTree
+from coterie.shards.causal_lm import CausalShard
+
+
+class ObjectiveShard:
+    """Computes rows that `Row` has packed. It stays in evaluation mode, which turns dropout off.
+
+    A row in which no position is shared may hold several examples even if the model cannot pack
+    them, because a pair needs one loss. They are then computed one after the other.
+    """
+
+    def __init__(self, shard: CausalShard, loss: Callable[..., Tensor] | None) -> None:
+        self._shard, self._loss, self._uses_adapter = shard, loss, True
+        self.model: nn.Module = shard.model
+        self.num_exact_channels = shard.num_exact_channels
+
+    def trained_parameters(self) -> dict[str, nn.Parameter]:
+        """Return the shard's trainable parameters under their names in the whole model."""
+        return self._shard.trained_parameters()
+
+    def use_adapter(self, is_used: bool) -> None:
+        """Switch the LoRA adapter on or off. Without it, the shard is part of the base model."""
+        if is_used != self._uses_adapter:
+            from peft.tuners.lora import LoraLayer
+
+            for layer in self.model.modules():
+                for name in layer.scaling if isinstance(layer, LoraLayer) else ():
+                    layer.set_scale(name, float(is_used))  # type: ignore[operator]
+            self._uses_adapter = is_used
+
+    def embed(self, tokens_T: Tensor, positions_T: Tensor, *, seed: int = 0) -> Tensor:
+        """Return the input of the first shard."""
+        if self._shard.can_pack:
+            return self._shard.embed(tokens_T, positions_T)
+        lengths = _lengths(positions_T)
+        parts = (torch.split(each, lengths) for each in (tokens_T, positions_T))
+        return torch.cat([*map(self._shard.embed, *parts)], 1)
+
+    def run_blocks(self, hidden: Tensor, positions_T: Tensor, **options: Any) -> Tensor:
+        """Run the shard's blocks on a row."""
+        run, lengths = self._shard.run_blocks, _lengths(positions_T)
+        if not self._shard.can_pack:
+            parts = torch.split(hidden, lengths, 1), torch.split(positions_T, lengths)
+            return torch.cat([run(*each, **options) for each in zip(*parts, strict=True)], 1)
+        if ((positions_T.diff() != 1) & (positions_T[1:] > 0)).any():
+            tree = TokenTree(positions_T, self._shard.device)
+            return run(hidden, positions_T, token_tree=tree, **options)
+        return run(hidden, positions_T, example_lengths=lengths, **options)
+
+    def summed_loss(
+        self, hidden: Tensor, positions_L: Tensor, labels: Tensor, /, **inputs: Tensor
+    ) -> Tensor:
+        """Return the objective's loss, given a label or K candidates for each position."""
+        assert self._loss is not None
+        on_device = {name: each.to(self._shard.device) for name, each in inputs.items()}
+        return self._loss(self.logprobs(hidden, positions_L, labels), **on_device)
+
+    def logprobs(self, hidden: Tensor, positions_L: Tensor, labels: Tensor) -> Tensor:
+        """Return the log-probabilities of the labels, in their shape."""
+        shard, tokens_LK = self._shard, labels.view(len(labels), -1)
+        hidden = hidden.to(shard.device)
+        found_LK = token_logprobs(shard.logits, hidden, positions_L, tokens_LK, shard.logit_tokens)
+        return found_LK.view(labels.shape)
+
+    def top_logprobs(
+        self, hidden: Tensor, positions_L: Tensor, num_top: int, limit: int
+    ) -> tuple[Tensor, Tensor]:
+        """Return the log-probabilities and the ids of the most likely tokens below `limit`."""
+        shard, hidden = self._shard, hidden.to(self._shard.device)
+        return top_logprobs(shard.logits, hidden, positions_L, num_top, limit, shard.logit_tokens)
+
+
+def _lengths(positions_T: Tensor) -> list[int]:
+    starts = (positions_T == 0).nonzero()[:, 0]
+    return starts.diff(append=torch.tensor([len(positions_T)])).tolist()

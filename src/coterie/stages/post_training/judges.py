@@ -1,0 +1,159 @@
+"""Turns responses into the samples of GRPO, by their rewards, or of distillation, by a teacher."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import torch
+
+from coterie.config.post_training import REWARD, DistillationSpec, GrpoSpec
+from coterie.config.task_specs import TEST_LOSS
+from coterie.errors import TrainingError
+from coterie.llm.chat_examples import Example
+from coterie.llm.objectives.grpo import advantages
+from coterie.llm.packing import count_labels
+from coterie.llm.post_training.episodes import Episode
+from coterie.llm.post_training.samples import Sample
+from coterie.stages.post_training.online_feed import Groups, Judged, OnlineFeed
+from coterie.stages.post_training.online_task import OnlineTask
+from coterie.stages.post_training.task import score_samples
+from coterie.stages.post_training.teacher import Teacher
+from coterie.stages.training.feed import FeedContext
+from coterie.stages.training.learner import SplitLearner
+from coterie.stages.transfer import in_background
+
+MAX_MEAN_DIFFERENCE = 0.5  # between log-probabilities, far above the rounding of 16 bits
+
+
+class JudgedTask(OnlineTask):
+    """The `SplitTask` of GRPO and distillation."""
+
+    def feed(self, context: FeedContext) -> OnlineFeed:
+        """Return the feed that generates and judges the responses."""
+        return (DistillationFeed if self.teacher else GrpoFeed)(self, context)
+
+
+class GrpoFeed(OnlineFeed):
+    """Computes the rewards on this machine, and compares them within each group."""
+
+    has_telling_loss = False  # It is near zero whether or not the model learns.
+
+    def __init__(self, task: OnlineTask, context: FeedContext) -> None:
+        super().__init__(task, context)
+        self._has_learned = self._is_checked = False
+
+    async def judge(self, groups: Groups) -> Judged:
+        settings, episodes = self.task.settings, [each for group in groups for each in group]
+        assert isinstance(settings, GrpoSpec)
+        rewards, size = await self._rewards(episodes), settings.group_size
+        parts = (rewards[start : start + size] for start in range(0, len(rewards), size))
+        found = [each for part in parts for each in advantages(part, settings)]
+        # The user's own loss may have a gradient without an advantage.
+        sample = partial(_sample, is_always_trained=settings.loss is not None)
+        return Judged([*map(sample, episodes, found)], rewards)
+
+    async def measure(
+        self, learner: SplitLearner, episodes: Sequence[Episode]
+    ) -> tuple[dict[str, float], Sequence[float]]:
+        rewards = await self._rewards(episodes)
+        return {REWARD: statistics.fmean(rewards)}, rewards
+
+    async def check(self, learner: SplitLearner, groups: Groups, judged: Judged) -> None:
+        await super().check(learner, groups, judged)
+        episodes = [each for group in groups for each in group]
+        if self._has_learned and not self._is_checked:
+            fresh = [n for n, each in enumerate(episodes) if each.version == self.num_steps]
+            await self._check_agreement(learner, [judged.samples[n] for n in fresh[:2]])
+        is_useful = any(each.inputs["advantages_L"].any() for each in judged.samples)
+        if not (is_useful or self._has_learned):
+            self.warn_once(
+                "equal",
+                f"In step {self.num_steps + 1}, all responses to each prompt had the same reward "
+                f"({statistics.fmean(judged.rewards):.3g} on average), so they teach nothing. If "
+                "that continues, check the reward, and use prompts that the model can solve.",
+            )
+        self._has_learned |= is_useful
+
+    async def _check_agreement(self, learner: SplitLearner, samples: Sequence[Sample]) -> None:
+        """Check once that a generator with a trained adapter computes what the learner does."""
+        if not samples:
+            return
+        self._is_checked = True
+        score = partial(score_samples, shares=self.task.shares_prefixes)
+        scores = await learner.run(lambda pipelines, size: score(pipelines, samples, size))
+        pairs = zip(scores, samples, strict=True)
+        differences = torch.cat([own["logprobs"] - each.inputs["sampled_L"] for own, each in pairs])
+        if (difference := float(differences.abs().mean())) > MAX_MEAN_DIFFERENCE:
+            raise TrainingError(
+                f"The log-probabilities of the generator and the learner differ by "
+                f"{difference:.2g} for the same adapter. Set `task.precision` to float32, or use "
+                "another model."
+            )
+
+    async def _rewards(self, episodes: Sequence[Episode]) -> list[float]:
+        responses = [
+            {
+                **{key: getattr(each.prompt, key) for key in ("place", "columns", "answer")},
+                "prompt": each.prompt.written,
+                "completion": each.completion,
+                "text": each.answer,
+                "tokens": each.tokens,
+            }
+            for each in episodes
+        ]
+        call = partial(self.task.user_code.call, "rewards", responses, self.num_steps)
+        rewards: list[float] = await in_background(call)
+        return rewards
+
+
+def _sample(episode: Episode, advantage: float, is_always_trained: bool) -> Sample:
+    sampled_L = torch.tensor(episode.logprobs)
+    inputs = {"sampled_L": sampled_L, "advantages_L": torch.full_like(sampled_L, advantage)}
+    has_gradient = is_always_trained or advantage != 0
+    return Sample([episode.example()], len(sampled_L), inputs, has_gradient=has_gradient)
+
+
+class DistillationFeed(OnlineFeed):
+    """Has the teacher score each position of the responses."""
+
+    def __init__(self, task: OnlineTask, context: FeedContext) -> None:
+        super().__init__(task, context)
+        assert task.teacher is not None
+        self._teacher = Teacher(task.teacher, context.pool, self.cast, task.layout)
+        # Both models may pad their vocabularies, to different sizes.
+        self._num_tokens = min(task.size.vocabulary_size, task.teacher.size.vocabulary_size)
+
+    async def prepare(self) -> None:
+        await super().prepare()
+        self.keep_running(self._teacher.score([]))
+
+    async def judge(self, groups: Groups) -> Judged:
+        settings = self.task.settings
+        assert isinstance(settings, DistillationSpec)
+        examples = [self._readable(each.example()) for group in groups for each in group]
+        samples = [Sample([each], count_labels([each])) for each in examples]
+        scores = await self._teacher.score(samples, num_top=settings.top_k, limit=self._num_tokens)
+        return Judged(
+            [
+                replace(
+                    sample, inputs={"teacher_LK": each["logprobs"]}, candidates_LK=each["tokens"]
+                )
+                for sample, each in zip(samples, scores, strict=True)
+            ]
+        )
+
+    async def measure(
+        self, learner: SplitLearner, episodes: Sequence[Episode]
+    ) -> tuple[dict[str, float], Sequence[float]]:
+        batches = partial(self.task.micro_batches, (await self.judge([episodes])).samples)
+        loss = await learner.run(lambda pipelines, size: pipelines.evaluate(batches(size)))
+        return {TEST_LOSS: loss}, ()
+
+    def _readable(self, example: Example) -> Example:
+        """End a response at a token that only pads the model's vocabulary."""
+        end = int(np.append(example["input_ids"] >= self._num_tokens, True).argmax()) + 1
+        return Example(input_ids=example["input_ids"][:end], labels=example["labels"][:end])

@@ -1,0 +1,67 @@
+"""The task of a model that trains on its own responses, with GRPO or distillation."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import weakref
+from dataclasses import replace
+
+from coterie.config.job import Job
+from coterie.llm.post_training.episodes import Dialogue
+from coterie.llm.post_training.user_process import UserProcess
+from coterie.llm.size import model_size
+from coterie.model_split import Training
+from coterie.planner.split.roles import OnlineWork
+from coterie.stages.post_training.task import ObjectiveTask
+from coterie.stages.post_training.teacher import TeacherModel
+from coterie.stages.training.language_model import spec_of
+from coterie.tasks.post_training import PostTrainingData
+
+MAX_ASSUMED_TOKENS = 128  # of a response, before any has been generated
+
+
+class OnlineTask(ObjectiveTask):
+    """The data, models and work of such a job. Creating it loads the user's functions."""
+
+    def __init__(self, job: Job) -> None:
+        spec = spec_of(job)
+        assert spec.online is not None
+        self.settings = settings = spec.online
+        self.user_code = UserProcess(
+            job.root, spec.grpo.rewards if spec.grpo else (), settings.tools
+        )
+        weakref.finalize(self, self.user_code.close)
+        tools = self.user_code.call("tool_schemas")
+        super().__init__(job, data := PostTrainingData.load(spec, job.root, tools))
+        self.dialogue = Dialogue(data.tokenizer, data.end_tokens, settings, data.max_length, tools)
+        self.teacher = TeacherModel.of(spec, job.root) if spec.distillation else None
+        self.max_lag = 0 if job.exact else settings.max_lag
+        self.online_work = self._online_work()
+        self.work = self.online_work.training
+
+    def _online_work(self) -> OnlineWork:
+        job, spec, settings, data = self.job, spec_of(self.job), self.settings, self.data
+        lengths = [len(each.tokens) for each in (*data.records.train, *data.records.validation)]
+        prompt_tokens, num_responses = statistics.mean(lengths), job.batch * settings.group_size
+        response_tokens = min(settings.max_new_tokens, MAX_ASSUMED_TOKENS)
+        num_prompts = job.batch if self.shares_prefixes else num_responses
+        step_tokens = math.ceil(num_prompts * prompt_tokens + num_responses * response_tokens)
+        longest = data.max_length if settings.tools else max(lengths) + settings.max_new_tokens
+        training = Training(
+            step_tokens,
+            longest_tokens=min(longest, data.max_length),
+            num_examples=num_responses,
+            label_fraction=num_responses * response_tokens / step_tokens,
+            bits=spec.bits,
+            compute_bits=spec.compute_bits,
+        )
+        size = replace(model_size(self.source, spec.lora, True), cut_values=self.size.cut_values)
+        return OnlineWork(
+            *(size, training, job.batch, settings.group_size, prompt_tokens, response_tokens),
+            max_lag=self.max_lag,
+            num_stages=spec.stages,
+            teacher=self.teacher and self.teacher.size,
+            teacher_bits=spec.distillation and spec.distillation.teacher_bits,
+            teacher_stages=spec.distillation and spec.distillation.teacher_stages,
+        )

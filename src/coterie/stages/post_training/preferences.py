@@ -1,0 +1,108 @@
+"""Trains a whole or split model on preference pairs."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from coterie.config.job import Job
+from coterie.config.task_specs import TEST_LOSS
+from coterie.llm.objectives.dpo import margins
+from coterie.llm.packing import count_labels
+from coterie.llm.post_training.pairs import Pair
+from coterie.llm.post_training.samples import Row, Sample
+from coterie.model_split import Training
+from coterie.runs.log import events
+from coterie.stages.post_training.task import ObjectiveTask, score_samples
+from coterie.stages.training.feed import Feed, FeedContext
+from coterie.stages.training.language_model import spec_of
+from coterie.stages.training.learner import SplitLearner
+from coterie.tasks.post_training import PostTrainingData
+
+SCORED_PAIRS = 64  # that a lost agent makes the run score again
+
+
+class PreferenceTask(ObjectiveTask):
+    """The `SplitTask` of DPO."""
+
+    def __init__(self, job: Job) -> None:
+        spec = spec_of(job)
+        super().__init__(job, PostTrainingData.load(spec, job.root))
+        pairs = self.data.records
+        self.samples = [*map(_sample, (*pairs.train, *pairs.validation))]
+        lengths = [Row(self.shares_prefixes).added_tokens(each) for each in self.samples]
+        self.work = Training(
+            step_tokens=math.ceil(job.batch * statistics.mean(lengths)),
+            longest_tokens=max(lengths),
+            num_examples=job.batch,
+            label_fraction=min(1.0, sum(each.num_labels for each in self.samples) / sum(lengths)),
+            trains_all=spec.lora is None,
+            bits=spec.bits,
+            compute_bits=spec.compute_bits,
+        )
+
+    def feed(self, context: FeedContext) -> Feed:
+        """Return the feed that adds the log-probabilities of the base model."""
+        return _PreferenceFeed(self, context)
+
+
+def _sample(pair: Pair) -> Sample:
+    return Sample([*pair.chosen, *pair.rejected], weight=1.0)
+
+
+class _PreferenceFeed(Feed):
+    """Scores each pair with the base model once. With LoRA, that happens when it is first used."""
+
+    def __init__(self, task: PreferenceTask, context: FeedContext) -> None:
+        self._task, self._context = task, context
+        self._pairs = [*task.data.records.train, *task.data.records.validation]
+        self._reference: dict[int, Tensor] = {}
+
+    async def prepare(self) -> None:
+        if self._task.work.trains_all:
+            text = f"The base model first scores all {len(self._pairs):,} pairs as the reference."
+            self._context.log(events.Waiting(members=[], over=False, text=text))
+            await self.samples(self._context.new_learner(), range(len(self._pairs)))
+            self._context.log(events.Waiting(members=[], over=True, text="All pairs are scored."))
+
+    async def samples(self, learner: SplitLearner, indices: Sequence[int]) -> list[Sample]:
+        missing = [index for index in indices if index not in self._reference]
+        for start in range(0, len(missing), SCORED_PAIRS):
+            part = missing[start : start + SCORED_PAIRS]
+            logprobs = await self._score(learner, part, uses_adapter=self._task.work.trains_all)
+            self._reference.update(zip(part, logprobs, strict=True))
+        return [replace(self._task.samples[n], inputs=self._inputs(n)) for n in indices]
+
+    async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
+        indices = range(self._task.data.num_train, len(self._pairs))
+        samples, settings = await self.samples(learner, indices), spec_of(self._task.job).dpo
+        assert settings is not None
+        scored = [*zip(await self._score(learner, indices, True), samples, strict=True)]
+        found = [float(margins(own, **each.inputs, settings=settings)) for own, each in scored]
+        losses = [float(self._task.loss(own, **each.inputs)) for own, each in scored]
+        return {
+            TEST_LOSS: statistics.fmean(losses),
+            "preference_accuracy": statistics.fmean(margin > 0 for margin in found),
+            "margin": statistics.fmean(found),
+        }
+
+    async def _score(
+        self, learner: SplitLearner, indices: Sequence[int], uses_adapter: bool
+    ) -> list[Tensor]:
+        task = self._task
+        score = partial(score_samples, shares=task.shares_prefixes, uses_adapter=uses_adapter)
+        samples = [task.samples[index] for index in indices]
+        found = await learner.run(lambda pipelines, size: score(pipelines, samples, size))
+        return [each["logprobs"] for each in found]
+
+    def _inputs(self, index: int) -> dict[str, Tensor]:
+        reference_L, num_chosen = self._reference[index], count_labels(self._pairs[index].chosen)
+        numbers_L = torch.arange(len(reference_L))
+        signs_L = torch.where(numbers_L < num_chosen, 1.0, -1.0)
+        return {"reference_L": reference_L, "signs_L": signs_L, "starts_L": numbers_L == 0}

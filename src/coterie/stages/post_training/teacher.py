@@ -1,0 +1,146 @@
+"""Scores responses with a teacher, whose stages may be on any agents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.loading import load_tokenizer
+from coterie.data.pretrained.weights import ModelSource, open_weights
+from coterie.errors import JobError, TrainingError
+from coterie.llm.model import load_base_tokenizer
+from coterie.llm.post_training.samples import Sample
+from coterie.llm.quantized import check_bits, check_readable, quantization_of
+from coterie.model_split import ModelSize, PlannedStage
+from coterie.planner.split.roles import TEACHER_TOKENS
+from coterie.shards.causal_lm import stored_names
+from coterie.shards.split_size import split_size
+from coterie.shards.traits import traits_of
+from coterie.stages.concurrency import run_all
+from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
+from coterie.stages.post_training.cast import POLL_S, Cast
+from coterie.stages.post_training.task import IS_TEACHER, score_samples
+from coterie.stages.training.calls import RemoteStage
+from coterie.stages.training.learner import MAX_LOSSES_IN_A_ROW
+from coterie.stages.training.step import Pipelines
+from coterie.stages.weights import provide_weights
+from coterie.tasks.fine_tuning import max_length
+from coterie.transport.data.calls import CallLost
+from coterie.types import Layout
+
+SERVICE = "teach"
+
+
+@dataclass(frozen=True)
+class TeacherModel:
+    """A teacher that fits its student."""
+
+    source: ModelSource
+    size: ModelSize
+
+    @classmethod
+    def of(cls, spec: LanguageModelSpec, root: str | Path) -> TeacherModel:
+        """Describe a job's teacher without reading weights, or raise JobError if it is unfit."""
+        assert spec.distillation is not None
+        name, length = spec.distillation.teacher, max_length(spec, root)
+        own = LanguageModelSpec(
+            model=name,
+            train=spec.train,
+            trust_remote_code=spec.trust_remote_code,
+            max_length=length,
+        )
+        source = ModelSource.of(own, root)
+        tokenizer = load_tokenizer(source.name, source.commit, spec.trust_remote_code)
+        _check_vocabulary(name, tokenizer, load_base_tokenizer(spec, root))
+        if (context := max_length(own, root)) < length:
+            raise JobError(
+                f"The teacher reads at most {context} tokens. Pass --max-length {context}."
+            )
+        check_readable(name, quantization_of(source.config), "split")
+        check_bits(name, quantization_of(source.config), spec.distillation.teacher_bits)
+        return cls(source, split_size(source, None))
+
+
+def _check_vocabulary(name: str, teacher: Any, student: Any) -> None:
+    if different := student.get_vocab().items() - teacher.get_vocab().items():
+        text, token = min(different, key=lambda item: item[1])
+        raise JobError(
+            f"The teacher {name} has another vocabulary than the model, whose token {token} is "
+            f"{text!r}. Choose a teacher of the same family, or fine-tune on the teacher's texts."
+        )
+
+
+class Teacher:
+    """Loads the teacher where the roles place it, and hides the loss of its agents."""
+
+    def __init__(self, model: TeacherModel, pool: AgentPool, cast: Cast, layout: Layout) -> None:
+        self._model, self._pool, self._cast, self._layout = model, pool, cast, layout
+        self._lock, self._version = asyncio.Lock(), 0
+        self._pipelines: Pipelines | None = None
+        self._holders: set[RemoteAgent] = set()
+
+    async def score(self, samples: Sequence[Sample], **options: int) -> list[dict[str, Tensor]]:
+        """Return the `logprobs` and the `tokens` that are most likely at each label."""
+        shares, has_failed = traits_of(self._model.source).can_share, False
+        async with self._lock:
+            for _ in range(MAX_LOSSES_IN_A_ROW):
+                try:
+                    pipelines = await self._load()
+                    if not samples:
+                        return []
+                    return await score_samples(
+                        pipelines, samples, TEACHER_TOKENS, shares, **options
+                    )
+                except CallLost:
+                    await asyncio.sleep(POLL_S)
+                except StageFailed as failure:
+                    agent = self._pool.agents.get(failure.name)
+                    if has_failed or (agent and agent.is_local):
+                        raise TrainingError(
+                            f"The teacher failed on {failure}"
+                            + " Pass --teacher-bits 4, or add a machine." * failure.is_out_of_memory
+                        ) from None
+                    has_failed = True
+                    self._pool.set_aside(failure)
+                self._pipelines = None
+        raise TrainingError(
+            f"The teacher's agents were lost {MAX_LOSSES_IN_A_ROW} times in a row. If they run out "
+            "of memory, lower --memory or --teacher-bits."
+        )
+
+    async def _load(self) -> Pipelines:
+        planned, agents = (await self._cast.roles()).teachers, self._pool.usable()
+        places = [(agents[each.agent], each.shard) for each in planned]
+        loaded = self._pipelines.stages if self._pipelines else ()
+        if self._pipelines and places == [(each.agent, each.planned.shard) for each in loaded]:
+            return self._pipelines
+        self._pipelines, self._version = None, self._version + 1
+        stages = [RemoteStage(agents[e.agent], self._version, e, service=SERVICE) for e in planned]
+        earlier, self._holders = self._holders, {each.agent for each in stages}
+        for agent in earlier - self._holders:
+            self._pool.send_soon(agent.call(f"{SERVICE}.unload"))
+        await run_all(self._load_stage(each, each.planned) for each in stages)
+        self._pipelines = Pipelines([stages], [1.0], False, self._pool.routes)
+        return self._pipelines
+
+    async def _load_stage(self, stage: RemoteStage, planned: PlannedStage) -> None:
+        source = self._model.source
+        weights = await asyncio.to_thread(open_weights, source)
+        await provide_weights(
+            stage.agent, source, stored_names(source, planned.shard, weights.index)
+        )
+        model = {IS_TEACHER: True, "source": source.to_json()}
+        values = {
+            "description": {"model": model, "shard": asdict(planned.shard), "bits": planned.bits},
+            "names": self._layout.names,
+            "shapes": self._layout.shapes,
+            "will_restore": True,  # An unchanged shard is kept.
+            **{"recomputes": False, "has_spare_memory": True, "target_bytes": 0},
+        }
+        await stage.call("load", values)

@@ -1,0 +1,73 @@
+"""Supplies the samples of each step of a split run, and evaluates its model."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from coterie.model_split import StageMachine
+from coterie.runs.log import events
+from coterie.stages.pool import AgentPool
+
+if TYPE_CHECKING:
+    from coterie.stages.training.learner import SplitLearner
+    from coterie.stages.training.task import StoredTask
+
+
+class Interrupted(Exception):
+    """The user has stopped the run while it was waiting for samples."""
+
+
+@dataclass(frozen=True)
+class FeedContext:
+    """What a feed knows about its run."""
+
+    pool: AgentPool
+    log: events.Log
+    is_interrupted: Callable[[], bool]
+    new_learner: Callable[[], SplitLearner]  # with the initial weights
+
+
+class Feed:
+    """The hooks that the training loop calls. By default, a sample is an index into the data."""
+
+    evaluate_every = 0  # in steps; with 0, evaluations follow the epochs
+    has_telling_loss = True
+
+    def machines(self, machines: Sequence[StageMachine]) -> Sequence[StageMachine]:
+        """Return the machines on which the learner may be placed. It runs in another thread."""
+        return machines
+
+    async def prepare(self) -> None:
+        """Do what is needed before the learner is loaded."""
+
+    async def begin(
+        self, learner: SplitLearner, num_steps: int, batches: Iterator[Sequence[int]]
+    ) -> None:
+        """Start after `num_steps` steps. `batches` has the indices of all steps that may follow."""
+
+    async def samples(self, learner: SplitLearner, indices: Sequence[int]) -> Sequence[Any]:
+        """Return what the task's `micro_batches` needs for the next step."""
+        return indices
+
+    async def end_step(self, learner: SplitLearner) -> None:
+        """React to a step that has been taken."""
+
+    @abstractmethod
+    async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
+        """Return the metrics on the held-out data."""
+
+    async def close(self) -> None:
+        """End any work in the background."""
+
+
+@dataclass
+class StoredFeed(Feed):
+    """The feed of a task that reads its own samples."""
+
+    task: StoredTask
+
+    async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
+        return await learner.evaluate(self.task.score)

@@ -1,0 +1,416 @@
+"""DPO, GRPO and distillation give the weights of a plain loop, on any agents and despite losses."""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.config.job import parse_job
+from coterie.errors import CoterieError, JobError
+from coterie.launch.choose_trainer import launch
+from coterie.llm.generation.engine import Engine
+from coterie.llm.generation.linear import FastLinear
+from coterie.llm.generation.request import Output
+from coterie.llm.model import adapter_weights, initialize_adapter
+from coterie.runs.folder.requests import send_request
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import StoredEvents
+from coterie.stages.post_training.generator import GeneratorService
+from coterie.stages.training.learner import SplitLearner
+from coterie.tasks.fine_tuning import LanguageModel
+from coterie.training.sharded_state import trained_tensors
+from tests.libraries.test_chat_examples import CHATML, IGNORED, byte_tokenizer, transformers, write
+from tests.libraries.test_split_training import events_of
+from tests.stages.threads import SLOW, use_threads
+from tests.support.refusals import refusal
+
+peft = pytest.importorskip("peft")
+
+LR, NUM_STEPS = 0.5, 4
+FAST = replace(SLOW, flops_per_s=1e9)
+GRPO = {"rewards": ["rewards.py:share"], "group_size": 4, "max_new_tokens": 6}
+DISTILLATION = {"teacher": "teacher", "max_new_tokens": 6, "top_k": 1000, "group_size": 2}
+REWARDS = """
+import os, signal
+
+def share(completion_ids, limit, **kwargs):
+    return [sum(n < each for n in ids) / len(ids) for ids, each in zip(completion_ids, limit)]
+
+def fragile(completion_ids, limit, trainer_state):
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)  # This works only in a main thread.
+    if trainer_state.global_step == 2 and os.path.exists(__file__ + ".broken"):
+        raise KeyError("oops")
+    return share(completion_ids, limit)
+
+def same(completions):
+    return [1.0] * len(completions)
+
+def turns(prompts, completions):
+    assert prompts[0][0]["role"] == "user"
+    return [len(each) for each in completions]
+
+def double(number: int) -> str:
+    '''Double a number.
+
+    Args:
+        number: The number.
+    '''
+    return f"{2 * number}<end>"
+"""
+WITH_TOOLS = "{{ tools | tojson if tools else '' }}" + CHATML.replace(
+    "<end>",
+    "{% for c in m.tool_calls %}<tool_call>{{ {'name': c.function.name, 'arguments': "
+    "c.function.arguments} | tojson }}</tool_call>{% endfor %}<end>",
+)
+
+
+def save_model(folder, template=CHATML, seed=0, kind="Llama", **changes):
+    tokenizer = byte_tokenizer(template)
+    tokenizer.save_pretrained(folder)
+    torch.manual_seed(seed)
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 3}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 1, "initializer_range": 0.3}
+    sizes |= {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id}
+    config = getattr(transformers, f"{kind}Config")(**sizes | changes)
+    getattr(transformers, f"{kind}ForCausalLM")(config).save_pretrained(folder)
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("post")
+    save_model(folder / "base")
+    save_model(folder / "teacher", seed=1, hidden_size=32)
+    (folder / "rewards.py").write_text(REWARDS)
+    write(folder, *({"prompt": f"{n}?", "limit": 100 + n} for n in range(7)), name="prompts.jsonl")
+    pairs = ({"prompt": f"{n}?", "chosen": "ab" * (1 + n), "rejected": f"a{n}"} for n in range(7))
+    write(folder, *pairs, name="pairs.jsonl")
+    return folder
+
+
+@pytest.fixture
+def threads(monkeypatch):
+    gc.freeze()
+    agents = use_threads(monkeypatch)
+    agents.machine, agents.steps, step = FAST, {}, SplitLearner.step
+
+    def recorded(learner, taken):
+        agents.steps[taken.number] = taken.samples
+        return step(learner, taken)
+
+    monkeypatch.setattr(SplitLearner, "step", recorded)
+    yield agents
+    gc.unfreeze()
+
+
+def job_of(root, task, **keys):
+    data = "pairs.jsonl" if "dpo" in task else "prompts.jsonl"
+    spec = {"model": "base", "train": data, "lora": 2, "max_grad_norm": None}
+    values = {
+        "name": "run",
+        "task": {"kind": "language_model", "precision": "float32", **spec, **task},
+        "optimizer": {"call": "torch.optim:SGD", "with": {"lr": LR}},
+        "batch": 3,
+        "until": {"steps": NUM_STEPS},
+        "agents": task.get("stages", 1),
+        "root": str(root),
+    }
+    return parse_job(values | keys)
+
+
+def train(root, task, resume=None, show=lambda event: None, **keys):
+    return launch(job_of(root, task, **keys), root / "runs", resume, show)
+
+
+def load(folder):
+    return transformers.AutoModelForCausalLM.from_pretrained(folder)
+
+
+def log_softmax(model, example):
+    """Return the log-probabilities of all tokens at each label, and the labels."""
+    ids, labels = (torch.from_numpy(example[key]) for key in ("input_ids", "labels"))
+    is_label = labels[1:] != IGNORED
+    return model(ids[None]).logits[0, :-1][is_label].log_softmax(1), labels[1:][is_label]
+
+
+def logprobs(model, example):
+    values, labels = log_softmax(model, example)
+    return values.gather(1, labels[:, None])[:, 0]
+
+
+def assert_like_plain_loop(root, result, steps, loss_of, name="base", has_adapter=True):
+    """Repeat a run's steps with PEFT, one whole sequence at a time."""
+    assert result.exit_code == 0, result.summary
+    model, found = load(root / name), trained_tensors(result.folder, NUM_STEPS)
+    if has_adapter:
+        config = peft.LoraConfig(r=2, lora_alpha=4, target_modules="all-linear")
+        initialize_adapter(model := peft.get_peft_model(model, config), 0)
+    weights = adapter_weights(model)
+    before = {name: each.detach().clone() for name, each in weights.items()}
+    optimizer = torch.optim.SGD(weights.values(), LR)
+    for number in range(1, NUM_STEPS + 1):
+        loss_of(model, steps[number]).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert max((weights[name] - each).abs().max() for name, each in before.items()) > 0.01
+    for name, expected in weights.items():
+        torch.testing.assert_close(found.read(name), expected.detach(), atol=1e-4, rtol=1e-3)
+    audited = audit(StoredEvents(result.folder / "events.jsonl"))
+    assert (audited.epochs, audited.is_exact) == ((0, 1), True)
+
+
+def dpo_loss(reference):
+    def loss(model, samples):
+        ratios = [
+            [(logprobs(model, e) - logprobs(reference, e).detach()).sum() for e in each.examples]
+            for each in samples
+        ]
+        return -sum(F.logsigmoid(0.1 * (a - b)) for a, b in ratios) / len(samples)
+
+    return loss
+
+
+def grpo_loss(model, samples, is_fresh=True):
+    total = 0
+    for sample in samples:
+        own, sampled = logprobs(model, sample.examples[0]), sample.inputs["sampled_L"]
+        if is_fresh:
+            torch.testing.assert_close(own, sampled, atol=1e-3, rtol=0)
+        ratios, advantage = (own - sampled).exp(), sample.inputs["advantages_L"]
+        total -= torch.min(
+            ratios.clamp(max=4) * advantage, ratios.clamp(0.8, 1.28) * advantage
+        ).sum()
+    return total / sum(len(each.inputs["sampled_L"]) for each in samples)
+
+
+@pytest.mark.parametrize(("num_stages", "lora"), [(1, 2), (3, 2), (2, None)])
+def test_dpo_trains_like_a_plain_loop_despite_a_loss(root, threads, num_stages, lora):
+    threads.faults["step", 2 * num_stages + 1] = threads.add
+    result = train(root, {"dpo": {}, "stages": num_stages, "lora": lora})
+    loss = dpo_loss(load(root / "base"))
+    assert_like_plain_loop(root, result, threads.steps, loss, has_adapter=bool(lora))
+    assert result.summary["kills_survived"] == 1
+    assert result.summary["metrics"].keys() == {"test_loss", "preference_accuracy", "margin"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes"),
+    [
+        ("Mistral", {"sliding_window": 5}),
+        ("Lfm2", {"layer_types": ["conv", "full_attention", "conv"]}),
+    ],
+)
+def test_dpo_is_exact_with_windows_and_without_packing(root, threads, kind, changes):
+    save_model(root / kind, kind=kind, **changes)
+    result = train(root, {"dpo": {}, "model": kind, "lora": None})
+    assert_like_plain_loop(root, result, threads.steps, dpo_loss(load(root / kind)), kind, False)
+
+
+def test_a_resumed_dpo_run_of_all_weights_keeps_the_base_model_as_its_reference(root, threads):
+    first = train(root, {"dpo": {}, "lora": None}, until={"steps": 1})
+    result = train(root, {"dpo": {}, "lora": None}, first.folder)
+    loss = dpo_loss(load(root / "base"))
+    assert_like_plain_loop(root, result, threads.steps, loss, has_adapter=False)
+    with pytest.raises(JobError, match="objective cannot change"):
+        train(root, {"lora": None}, first.folder)
+
+
+def tokens_of(steps):
+    return {n: [s.examples[0]["input_ids"].tolist() for s in each] for n, each in steps.items()}
+
+
+def test_exact_grpo_is_the_same_on_one_agent_and_on_several_that_are_lost(root, threads):
+    result = train(root, {"grpo": GRPO})
+    assert_like_plain_loop(root, result, threads.steps, grpo_loss)
+    for sample in threads.steps[1][:4]:
+        assert sample.inputs["advantages_L"].abs().max() < 1
+    assert abs(sum(each.inputs["advantages_L"][0] for each in threads.steps[1][:4])) < 1e-6
+    assert all(each["loss"] is None for each in events_of(result, "progress"))
+    assert [each["steps"] for each in events_of(result, "scores")] == [0, NUM_STEPS]
+    explained = CliRunner().invoke(app, ["explain", str(result.folder)]).output
+    assert "agent-0 learns; agent-0 generates" in explained
+    assert len(coterie.generate(result, "1?", max_tokens=3)) > 0
+
+    expected = tokens_of(threads.steps)
+    threads.counts.clear()
+    faults = [
+        ("generator.generate", 2),
+        ("generator.generate", 5),
+        ("step", 3),
+        ("read_weights", 2),
+    ]
+    threads.faults = dict.fromkeys(faults, threads.add)
+    result = train(root, {"grpo": GRPO, "stages": 2}, agents=3, exact=True)
+    assert_like_plain_loop(root, result, threads.steps, grpo_loss)
+    assert tokens_of(threads.steps) == expected
+    assert {each["lag"] for each in events_of(result, "responses")} == {0}
+
+
+def test_the_loss_corrects_for_lag_and_a_stuck_generator_stalls_nobody(root, threads):
+    threads.stuck.add(("agent-2", "generator.generate"))
+    result = train(root, {"grpo": GRPO | {"max_lag": 2}}, agents=3)
+    assert_like_plain_loop(root, result, threads.steps, lambda *a: grpo_loss(*a, is_fresh=False))
+    responses = events_of(result, "responses")
+    assert max(each["lag"] for each in responses) <= 2
+    num_groups = sum((Counter(each["generators"]) for each in responses), Counter())
+    assert (num_groups.total(), num_groups["agent-2"]) == (3 * NUM_STEPS, 0)
+
+
+def test_a_reward_that_raises_stops_the_run_so_that_it_can_be_resumed(root, threads):
+    task, broken = {"grpo": GRPO | {"rewards": ["rewards.py:fragile"]}}, root / "rewards.py.broken"
+    broken.touch()
+    failed = train(root, task)
+    assert failed.exit_code == 1
+    assert "The reward rewards.py:fragile raised KeyError: 'oops'" in failed.summary["error"]
+    assert 'rewards.py", line 10, in fragile' in failed.summary["error"]
+    assert "step-2" in failed.summary["error"]
+    broken.unlink()
+    assert_like_plain_loop(root, train(root, task, failed.folder), threads.steps, grpo_loss)
+
+
+def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root, threads):
+    task = {"grpo": GRPO | {"rewards": ["rewards.py:same"], "max_new_tokens": 1}}
+    result = train(root, task, until={"steps": 2})
+    cut, equal = (each["text"] for each in events_of(result, "warning"))
+    assert "All responses of step 1 were cut off" in cut
+    assert "In step 1, all responses to each prompt had the same reward" in equal
+    assert (result.exit_code, threads.counts["loss"]) == (0, 0)
+
+
+def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkeypatch):
+    read = FastLinear.read_adapter
+    monkeypatch.setattr(FastLinear, "read_adapter", lambda own: hasattr(own, "_up_RO") or read(own))
+    optimizer = {"call": "torch.optim:SGD", "with": {"lr": 50.0}}
+    result = train(root, {"grpo": GRPO}, optimizer=optimizer)
+    assert "generator and the learner differ" in result.summary["error"]
+
+
+def test_an_interrupt_ends_the_wait_for_responses(root, threads):
+    def show(event):
+        if event["kind"] == "responses" and event["steps"] == 2:
+            threads.stuck.add(("agent-0", "generator.generate"))
+        if event["kind"] == "run":
+            stop = partial(send_request, root / event["folder"], "stop")
+            threads.faults["generator.complete", 3] = lambda name: stop()
+
+    result = train(root, {"grpo": GRPO}, show=show)
+    assert (result.exit_code, result.summary["steps"]) == (130, 2)
+
+
+@pytest.mark.parametrize(("divergence", "teacher_stages"), [("forward", 1), ("reverse", 2)])
+def test_distillation_minimises_the_divergence_despite_a_loss(
+    root, threads, divergence, teacher_stages
+):
+    teacher = load(root / "teacher")
+
+    def loss(model, samples):
+        pairs = [[log_softmax(m, s.examples[0])[0] for m in (model, teacher)] for s in samples]
+        own, other = (torch.cat(each) for each in zip(*pairs, strict=True))
+        first, second = (other.detach(), own) if divergence == "forward" else (own, other.detach())
+        return F.kl_div(second, first, log_target=True, reduction="batchmean")
+
+    threads.faults["teach.score", 3] = threads.add
+    settings = DISTILLATION | {"divergence": divergence, "teacher_stages": teacher_stages}
+    result = train(root, {"distillation": settings}, agents=2)
+    assert_like_plain_loop(root, result, threads.steps, loss)
+    assert threads.counts["teach.load"] > teacher_stages
+
+
+def test_a_quantised_teacher_scores_nearly_like_the_exact_one(root, threads):
+    tasks = ({"distillation": DISTILLATION | {"teacher_bits": bits}} for bits in (None, 8))
+    runs = [train(root, each, until={"steps": 1}) for each in tasks]
+    exact, rounded = (events_of(run, "scores")[0]["metrics"]["test_loss"] for run in runs)
+    assert rounded != exact
+    assert rounded == pytest.approx(exact, rel=0.05)
+
+
+def test_a_teacher_with_another_vocabulary_is_refused(root, threads):
+    save_model(root / "other")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(root / "base")
+    tokenizer.add_tokens(["<new>"])
+    tokenizer.save_pretrained(root / "other")
+    with pytest.raises(CoterieError, match="another vocabulary.*'<new>'"):
+        train(root, {"model": "other", "distillation": DISTILLATION})
+
+
+def test_only_the_models_own_tokens_are_trained_between_tool_calls(root, threads, monkeypatch):
+    save_model(root / "agent", WITH_TOOLS)
+    tokenizer = byte_tokenizer(WITH_TOOLS)
+    call = '<tool_call>{"name": "double", "arguments": {"number": 21}}</tool_call><end>'
+
+    def scripted(service, groups, number):
+        def text(request):
+            has_result = "<start>tool" in tokenizer.decode(request.prompt)
+            return "42<end>" if has_result or request.sampling.seed % 2 else call
+
+        encoded = (tokenizer(text(each))["input_ids"] for group in groups for each in group)
+        return [[Output(token, "", logprob=-6.0) for token in tokens] for tokens in encoded]
+
+    monkeypatch.setattr(GeneratorService, "_run", scripted)
+    settings = {"rewards": ["rewards.py:turns"], "tools": ["rewards.py:double"]}
+    result = train(root, {"model": "agent", "grpo": settings}, until={"steps": 1})
+    assert result.exit_code == 0, result.summary
+    best = max(threads.steps[1], key=lambda each: each.inputs["advantages_L"][0]).examples[0]
+    text = tokenizer.decode(best["input_ids"])
+    assert '"description": "Double a number."' in text
+    assert text.endswith(f"{call}\n<start>tool\n42<end><end>\n<start>assistant\n42<end>")
+    assert tokenizer.decode(best["labels"][best["labels"] != IGNORED]) == f"{call}42<end>"
+    end = tokenizer.convert_tokens_to_ids("<end>")
+    assert (best["input_ids"] == end).sum() == 4  # The marker in the result stays text.
+    with pytest.raises(CoterieError, match="does not support tools"):
+        train(root, {"grpo": settings})
+
+
+def test_a_generator_computes_a_shared_prompt_once(root, threads, monkeypatch):
+    sizes, step = [], Engine._adapter_of
+
+    def counted(engine, chunk):
+        sizes.append((chunk.id, chunk.start, len(chunk.tokens)))
+        return step(engine, chunk)
+
+    monkeypatch.setattr(Engine, "_adapter_of", counted)
+    train(root, {"grpo": GRPO}, until={"steps": 1})
+    # There are three prompts in the step, and one in each of two evaluations.
+    assert sum(size > 1 for _, _, size in {*sizes}) == 3 + 2
+
+
+def test_the_users_own_loss_replaces_the_built_in_one(root, threads):
+    (root / "own_objective.py").write_text(
+        "def loss(logprobs_L, sampled_L, advantages_L, settings, factor):\n"
+        "    return -factor * logprobs_L.sum()\n"
+    )
+    own = {"call": "own_objective:loss", "with": {"factor": 0.5}}
+    result = train(root, {"grpo": GRPO | {"loss": own, "rewards": ["rewards.py:same"]}})
+
+    def loss(model, samples):
+        return -0.5 * torch.cat([logprobs(model, each.examples[0]) for each in samples]).mean()
+
+    assert_like_plain_loop(root, result, threads.steps, loss)
+
+
+def test_the_command_recognises_pairs_and_writes_each_section(root, monkeypatch):
+    monkeypatch.chdir(root)
+
+    def dry_run(*arguments):
+        result = CliRunner().invoke(app, ["finetune", "base", *arguments, "--dry-run"])
+        return result.output
+
+    assert "Objective: DPO. Pairs: 6 for training and 1 for" in dry_run("pairs.jsonl")
+    assert "Objective" not in dry_run(
+        "pairs.jsonl", "--columns=response=chosen", "--ignore=rejected"
+    )
+    assert "Objective: GRPO with 8" in dry_run("prompts.jsonl", "--reward", "regex:a+")
+    assert "distillation from teacher" in dry_run("prompts.jsonl", "--teacher", "teacher")
+    assert "needs the right answer" in dry_run("prompts.jsonl", "--reward", "number")
+    assert "names no function" in dry_run("prompts.jsonl", "--reward", "numbers")
+    assert "Add --reward or --teacher" in dry_run("prompts.jsonl", "--group-size", "2")
+    with pytest.raises(JobError, match=refusal("post-training/commands")):
+        LanguageModel("run", job_of(root, {"dpo": {}}).task, str(root))
