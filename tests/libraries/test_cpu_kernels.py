@@ -12,12 +12,13 @@ from torch import nn
 from coterie.data.pretrained.weights import open_weights
 from coterie.errors import JobError
 from coterie.llm.frozen import frozen_weight
-from coterie.llm.generation import block_graph, cpu_kernels
+from coterie.llm.generation import block_graph, choose_runner, cpu_kernels
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.generation.scheduler import Allocate, Batch, Chunk
 from coterie.llm.integer_rounding import round_matrix
 from coterie.llm.kernels import graph, packed_matrix, product
+from coterie.machine import mapped_files
 from coterie.stages.generation.shard_runner import choose_shard_runner
 from tests.libraries import families
 from tests.libraries.test_bits import FAMILIES, WIDE, load, logits
@@ -106,6 +107,26 @@ def test_columns_with_outliers_stay_exact_in_the_cache_and_the_kernels(use_kerne
     engine = start(load(tmp_path))
     assert num_compiled(engine.module) == 2
     respond(engine, reference, [random_tokens(9, 0)])
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_embeddings_in_16_bits_are_read_from_a_file(tmp_path, is_tied):
+    saved("llama", tmp_path, **GROUPED, tie_word_embeddings=is_tied)
+    engine = start(load(tmp_path, 16))
+    (table,) = engine.module.get_input_embeddings().weight.matrices
+    assert table.values.untyped_storage() in mapped_files._mappings
+    respond(engine, load(tmp_path, 16), [random_tokens(9, 0)])
+
+
+def test_only_a_common_shift_of_rounded_logits_passes_the_check(monkeypatch, tmp_path):
+    """Rounded activations shift all logits of GPT-2 together, which changes no probability."""
+    saved("llama", tmp_path, **GROUPED)
+    replay = choose_runner._replay
+    monkeypatch.setattr(choose_runner, "_replay", lambda *given: replay(*given) + 100)
+    assert start(load(tmp_path, 8)).path == "packed"
+    monkeypatch.setattr(choose_runner, "_replay", lambda *given: replay(*given).roll(1, 1))
+    with pytest.raises(JobError, match="cannot reproduce"):
+        start(load(tmp_path, 8))
 
 
 def test_matrices_are_divided_among_sessions(monkeypatch, tmp_path):

@@ -94,8 +94,13 @@ def example_length(part: ModelPart) -> int:
     return max(1, min(wanted, part.context_tokens - NEW_TOKENS))
 
 
-def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) -> Choice | None:
-    """Return the first choice whose runner reproduces the example."""
+def first_exact(
+    part: ModelPart, choices: Iterable[Choice], example: Example, *, has_logits: bool = False
+) -> Choice | None:
+    """Return the first choice whose runner reproduces the example.
+
+    Rounded activations can shift all logits of a token together, which changes no probability.
+    """
     expected = example.expected_NW.float()
     kernels = kernel_names(part)
     is_precise = part.dtype.itemsize >= 4 and INT8 not in kernels
@@ -107,6 +112,8 @@ def first_exact(part: ModelPart, choices: Iterable[Choice], example: Example) ->
     for choice in choices:
         try:
             found = _replay(part, choice.runner, example)
+            if has_logits and INT8 in kernels:
+                found += expected.logsumexp(1, True) - found.logsumexp(1, True)
             if torch.allclose(found, expected, rtol=0, atol=float(allowed)):
                 return choice._replace(runner=KernelRunner(choice.runner)) if kernels else choice
             _LOGGER.debug("The %s path is off by %s.", choice.path, (found - expected).abs().max())

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.data.pretrained.model_cache import cache_folder
 from coterie.errors import JobError, quoted
 from coterie.llm.cache_size import cache_name
 from coterie.llm.description import blocks_of
@@ -31,7 +32,7 @@ from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
 from coterie.machine.host_copies import to_device
-from coterie.machine.mapped_files import release_mapped_pages
+from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import accepts, base_model, device_of
@@ -174,7 +175,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
         _optimize_for_cpu(part.model, layers, fuses=attention is not None)
     with torch.inference_mode():
         example = _example(module, example_length(part), limits)
-        if choice := first_exact(part, _choices(module, part, attention), example):
+        if choice := first_exact(part, _choices(module, part, attention), example, has_logits=True):
             release_mapped_pages()
             return choice
     raise UnsupportedModel(
@@ -215,6 +216,14 @@ def _optimize_for_cpu(model: Any, layers: Sequence[str], fuses: bool) -> None:
             fuse_blocks(blocks_of(model))
         replace_linear_layers(model, layers)
         model.float()
+        _map_embeddings(model)
+
+
+def _map_embeddings(model: Any) -> None:
+    """Move a frozen table of embeddings to a file, so that only the rows in use take memory."""
+    for matrix in getattr(getattr(model.get_input_embeddings(), "weight", None), "matrices", ()):
+        if hasattr(matrix, "values"):  # Integer matrices are mapped already.
+            (matrix.values,) = file_backed([matrix.values], cache_folder())
 
 
 @torch.inference_mode()
