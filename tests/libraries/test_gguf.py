@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import io
+import os
 import shutil
 import zipfile
 from pathlib import Path
@@ -194,6 +195,38 @@ def test_a_chat_has_one_bos_token_and_the_settings_of_its_file():
     assert (model.end_tokens, model.sampling().top_k) == ({7, 258, 259}, 3)
 
 
+@pytest.mark.parametrize(
+    ("adds_bos", "start", "expected"),
+    [
+        (True, "", "<s>Hi"),
+        (True, "  {% set n = 1 %}\n", "<s>Hi"),
+        (True, "{{ bos_token }}", "<s>Hi"),
+        (True, "{{ raise_exception('No') if messages | length > 1 }}<s>", "<s>Hi"),
+        (False, "", "Hi"),
+    ],
+)
+def test_a_chat_starts_with_bos_if_the_template_leaves_that_to_the_file(adds_bos, start, expected):
+    template = start + "{% for m in messages %}{{ m.content }}{% endfor %}"
+    settings = dict.fromkeys((tokenizer.TEMPLATE, f"{tokenizer.TEMPLATE}.tool_use"), template)
+    model = open_model(rewritten(settings | {KEY + "add_bos_token": adds_bos}))
+    messages = [{"role": "user", "content": "Hi"}]
+    with_tools = model.tokenizer.apply_chat_template(messages, [{}], tokenize=False)
+    plain = model.tokenizer.decode(model.chat_request(messages).prompt)
+    assert plain == with_tools == expected
+
+
+def test_another_tokenizer_must_have_the_vocabulary_of_the_model():
+    tokens = GgufFile.open([path := extracted()]).metadata[KEY + "tokens"]
+
+    def opened_with(name, changed):
+        other = rewritten({KEY + "tokens": changed, tokenizer.TEMPLATE: "Other"}, path=name)
+        return open_model(path, use={"tokenizer": str(Source.find(other).path)})
+
+    assert opened_with("a.gguf", ["renamed", *tokens[1:]]).tokenizer.chat_template == "Other"
+    with pytest.raises(JobError, match="another vocabulary than llama"):
+        opened_with("b.gguf", [*tokens[255::-1], *tokens[256:]])
+
+
 def test_sentencepiece_merges_by_score_and_falls_back_to_bytes():
     tokens = ["<unk>", "<s>", "</s>", "<0x0A>", "▁", "a", "b", "ab", "▁a"]
     values = {"model": "llama", "tokens": tokens, "scores": [0] * 7 + [-2, -1]}
@@ -212,6 +245,30 @@ def test_a_file_is_converted_again_only_when_it_changes(capsys):
     (entry,) = cached_models()
     entry.remove()
     check_logits(coterie.load(path), "qwen3")
+
+
+@pytest.mark.parametrize("damage", ["removed", "truncated", "overwritten"])
+@pytest.mark.parametrize("name", ["model-00001-*", "generation_config.json"])
+def test_a_damaged_folder_is_converted_again(name, damage):
+    (file,) = Source.find(path := extracted()).path.glob(name)
+    data = file.read_bytes()
+    file.unlink()
+    if damage != "removed":
+        file.write_bytes(data[:-20] + (b"\1" * 20 if damage == "overwritten" else b""))
+        os.utime(file, (1, 1))  # A coarse clock may not have advanced yet.
+    Source.find(path)
+    assert file.read_bytes() == data
+
+
+def test_rounded_weights_are_cached_under_the_name_of_the_file():
+    open_model(rewritten(dtype=np.float32), bits=8)
+    assert {each.name for each in cached_models()} == {"new", "8-bit/new"}
+
+
+def test_a_folder_lists_its_files_whatever_the_case_of_their_suffix():
+    Path("models").mkdir()
+    with pytest.raises(JobError, match=r"FILE: m\.GGUF$"):
+        Source.find(extracted().rename("models/m.GGUF").parent)
 
 
 def test_any_part_opens_a_model_on_disk_or_on_the_hub(hub, monkeypatch):
@@ -267,12 +324,25 @@ def test_broken_files_are_named_as_such():
         data[:24] + b"\xff" * 8 + data[32:]: "truncated",
         data[:32] + b"\xff" + data[33:]: "damaged",
         b"GGUF\0\0\0\3" + data[8:]: "big-endian",
-        b"version https://git-lfs.github.com/spec/v1\n": "git lfs pull",
-        b"<!DOCTYPE html>": "not a GGUF file",
+        b"version https://git-lfs.github.com/spec/v1\n": "git lfs pull$",
+        b"<!DOCTYPE html>": "not a GGUF file.*compressed.$",
     }.items():
         path.write_bytes(content)
         with pytest.raises(JobError, match=cause):
             Source.find(path)
+
+
+def test_a_download_that_has_reserved_its_space_is_incomplete():
+    data = (path := extracted()).read_bytes()
+    path.write_bytes(data[:-15_000] + bytes(15_000))
+    with pytest.raises(JobError, match=r"is incomplete.*only zeros"):
+        Source.find(path)
+    assert not _has_weights(str(path), "best", Path("runs"))
+
+
+def test_a_matrix_of_zeros_causes_only_a_warning(capsys):
+    Source.find(rewritten(tensors={"blk.1.ffn_down.weight": np.zeros((32, 64))}))
+    assert "only zeros in blk.1.ffn_down.weight" in capsys.readouterr().err
 
 
 def test_a_server_waits_for_an_incomplete_file_but_not_for_an_unusable_one():

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from coterie.data.pretrained.model_cache import (
     DISK_REMEDY,
+    NAME_FILE,
     ROUNDED,
     cache_folder,
     mark_used,
@@ -156,12 +157,14 @@ def _hashed(facts: object) -> str:
 
 
 def _short_name(name: str) -> str:
-    """Return the last part of a model's folder or Hub ID.
+    """Return a model's name in the cache, or else the last part of its folder or Hub ID.
 
     >>> _short_name("/hub/models--owner--tiny/snapshots/0a1b"), _short_name("owner/tiny")
     ('tiny', 'tiny')
     """
     path = Path(name)
+    with suppress(OSError, ValueError):  # The folders in the cache are named by hashes.
+        return (path / NAME_FILE).read_text("utf-8").rpartition("/")[2]
     short = path.parents[1].name.split("--")[-1] if path.parent.name == "snapshots" else path.name
     return short.encode(errors="replace").decode()
 

@@ -7,13 +7,14 @@ import hashlib
 import json
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from coterie.config.installed import require_package
 from coterie.data.pretrained.gguf_files import find_parts, model_name
 from coterie.data.pretrained.model_cache import (
     DISK_REMEDY,
+    NAME_FILE,
     mark_used,
     transfer_lock,
     writable_models_folder,
@@ -22,8 +23,9 @@ from coterie.errors import JobError, format_size
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.log.event_log import WARNING_PREFIX
 
-CONVERSION_VERSION = 1  # Increase it when the same file would give another folder.
-WARNINGS_FILE = ".warnings"  # It is written last, and so marks a complete folder.
+CONVERSION_VERSION = 2  # Increase it when the same file would give another folder.
+WARNINGS_FILE = ".warnings"
+CONTENTS_FILE = ".contents"  # It is written last, and so marks a complete folder.
 
 
 def converted_folder(source: str | Path) -> Path:
@@ -34,7 +36,7 @@ def converted_folder(source: str | Path) -> Path:
     folder = writable_models_folder() / _fingerprint(paths)
     try:
         with transfer_lock(folder):
-            if not (folder / WARNINGS_FILE).is_file():
+            if not _is_intact(folder):
                 _convert(str(source), paths, folder)
             mark_used(folder, model_name(source))
             for warning in (folder / WARNINGS_FILE).read_text("utf-8").splitlines():
@@ -51,6 +53,19 @@ def _fingerprint(paths: Sequence[Path]) -> str:
     return hashlib.sha256(json.dumps([CONVERSION_VERSION, facts]).encode()).hexdigest()[:32]
 
 
+def _is_intact(folder: Path) -> bool:
+    """Check that no file was removed or changed since the conversion, without reading weights."""
+    try:
+        recorded: dict[str, list[int]] = json.loads((folder / CONTENTS_FILE).read_bytes())
+        return _stamps(folder, recorded) == recorded
+    except (OSError, ValueError):
+        return False
+
+
+def _stamps(folder: Path, names: Iterable[str]) -> dict[str, list[int]]:
+    return {name: [(s := (folder / name).stat()).st_size, s.st_mtime_ns] for name in names}
+
+
 def _convert(source: str, paths: Sequence[Path], folder: Path) -> None:
     from coterie.llm.gguf.convert import Conversion
 
@@ -58,10 +73,14 @@ def _convert(source: str, paths: Sequence[Path], folder: Path) -> None:
     size = format_size(conversion.num_bytes, "MB")
     print(f"Converting {source} once, into {size} in the cache.", file=sys.stderr, flush=True)
     try:
+        shutil.rmtree(folder, ignore_errors=True)
         mark_used(folder, model_name(source))
         conversion.write(folder)
-        with atomic_write(folder / WARNINGS_FILE) as draft:
-            draft.write_text("\n".join(conversion.warnings()), "utf-8")
+        (folder / WARNINGS_FILE).write_text("\n".join(conversion.warnings()), "utf-8")
+        files = [each for each in folder.rglob("*") if each.is_file() and each.name != NAME_FILE]
+        stamps = _stamps(folder, (str(each.relative_to(folder)) for each in files))
+        with atomic_write(folder / CONTENTS_FILE) as draft:
+            draft.write_text(json.dumps(stamps), "utf-8")
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise

@@ -19,7 +19,7 @@ from coterie.data.pretrained.gguf_files import UnusableFileError
 from coterie.data.pretrained.model_files import CONFIG_FILE, INDEX_FILE
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import TensorInfo, bytes_of, file_header
-from coterie.errors import CoterieError, format_size, quoted
+from coterie.errors import CoterieError, JobError, format_size, quoted
 from coterie.llm.gguf.architectures import ARCHITECTURES, model_config
 from coterie.llm.gguf.blocks import rounded_bits
 from coterie.llm.gguf.file import GgufFile, UnsupportedError
@@ -52,6 +52,7 @@ class Conversion:
     tokenizer: Any
     weights: Sequence[Weight]
     index: Mapping[str, TensorInfo]
+    blank_tensors: Sequence[str]
 
     @classmethod
     def plan(cls, name: str, paths: Sequence[Path]) -> Conversion:
@@ -81,7 +82,7 @@ class Conversion:
         index = _index(weights)
         config = json.loads(model.config.to_json_string())
         config |= {"architectures": [type(model).__name__], **_precision(index)}
-        return cls(name, config, generation, tokenizer, weights, index)
+        return cls(name, config, generation, tokenizer, weights, index, _blank_tensors(name, file))
 
     @property
     def num_bytes(self) -> int:
@@ -106,6 +107,11 @@ class Conversion:
                 f"needs at least {format_size(self.num_bytes, 'MB')} of memory, which is "
                 f"{self.num_bytes / file_bytes:.1f} times its size, because Coterie holds weights "
                 "in 4 or 8 bits with unpacked scales. Q4_0 needs the least memory."
+            )
+        if self.blank_tensors:
+            found.append(
+                f"has only zeros in {self.blank_tensors[0]}. If its responses make no sense, "
+                "download it again."
             )
         if not self.tokenizer.chat_template:
             found.append(
@@ -170,6 +176,21 @@ def _check_contents(name: str, file: Settings) -> None:
         raise UnsupportedError("an embedding or reranking model, which does not generate text")
     if file["block_count"] > len(file.tensors):
         raise UnsupportedError(f"{len(file.tensors)} tensors for {file['block_count']} blocks")
+
+
+def _blank_tensors(name: str, file: Settings) -> list[str]:
+    """List the weights that are zero, or raise JobError if a part of the file was never written.
+
+    Many downloaders reserve a file's whole size first. Some merged models have matrices of zeros on
+    purpose, but they keep their norms.
+    """
+    blank = [key for key, each in file.tensors.items() if key.endswith(".weight") and each.is_blank]
+    if 0 < sum(key.endswith("norm.weight") for key in blank) < len(blank):
+        raise JobError(
+            f"{name} is incomplete, because {len(blank)} of its tensors hold only zeros. Wait "
+            "until its download has finished, or download it again."
+        )
+    return blank
 
 
 def _index(weights: Sequence[Weight]) -> dict[str, TensorInfo]:

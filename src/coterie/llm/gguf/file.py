@@ -40,6 +40,11 @@ class StoredTensor:
     shape: tuple[int, ...]
     place: TensorPlace  # the bytes of each row
 
+    @property
+    def is_blank(self) -> bool:
+        """Whether all of its bytes are zero."""
+        return not any(block.tobytes().strip(b"\0") for block in self.place.blocks(1 << 16))
+
     def read(self, rows: Tensor | None = None) -> Tensor:
         """Return the bytes of some rows, which are counted through all matrices of a stack."""
         if rows is None or not len(rows):
@@ -121,6 +126,8 @@ def _read_part(path: Path) -> GgufFile:
             start = stream.tell()
         start += -start % metadata.get("general.alignment", GGUF_DEFAULT_ALIGNMENT)
         return GgufFile(metadata, {n: _tensor(file, start, *each) for n, each in entries.items()})
+    except JobError:  # It is also a ValueError.
+        raise
     except OSError as error:
         raise JobError(f"{path} cannot be read ({error.strerror}). Check its owner.") from error
     except EOFError:

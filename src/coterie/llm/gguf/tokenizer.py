@@ -6,9 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coterie.data.pretrained.loading import VERBATIM_KEY
+from coterie.llm.chat_template import QUESTION, ChatTemplate, Tools
 from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.gguf.settings import Settings
 from coterie.llm.gguf.word_patterns import LIKE_LLAMA3, WORD_PATTERNS
+from coterie.llm.template_options import with_other_template
+from coterie.llm.tool_calls import PROBE_TOOL
 
 KEY, TEMPLATE, SPACE = "tokenizer.ggml.", "tokenizer.chat_template", "▁"
 ROLES = {"unk": "unknown", "bos": "bos", "eos": "eos", "pad": "padding"}
@@ -23,6 +26,8 @@ SWITCHED_OFF = (
     *("add_padding_token", "add_unknown_token", "add_mask_token"),
 )
 SAMPLING = {"temp": "temperature", "top_k": "top_k", "top_p": "top_p", "min_p": "min_p"}
+# Jinja drops the line break after a comment, so the template still begins on a line of its own.
+BOS_LINE = "{{ bos_token }}{# The GGUF file asks for this token. #}\n"
 
 
 def build_tokenizer(file: Settings) -> Any:
@@ -47,7 +52,9 @@ def build_tokenizer(file: Settings) -> Any:
     backend.post_processor = _framing(file, tokens)
     options = {f"{role}_token": token for role, token in special.items()} | {VERBATIM_KEY: True}
     kind: Any = PreTrainedTokenizerFast
-    return kind(tokenizer_object=backend, chat_template=_templates(file), **options)
+    tokenizer = kind(tokenizer_object=backend, **options)
+    tokenizer.chat_template = _templates(file, tokenizer)
+    return tokenizer
 
 
 def special_ids(file: Settings) -> dict[str, int]:
@@ -160,17 +167,31 @@ def _framing(file: Settings, tokens: Sequence[str]) -> Any:
     """Return the step that adds BOS and EOS to a text without a chat template."""
     from tokenizers.processors import TemplateProcessing
 
-    ids, model = special_ids(file), file[KEY + "model"]
-    is_usual = model == "llama" or file.get(KEY + "pre") in LIKE_LLAMA3
-    # Gemma 4 needs BOS, although its first files say otherwise.
-    before = ["bos"] if file.get(KEY + "add_bos_token", is_usual) or model == "gemma4" else []
+    ids, before = special_ids(file), ["bos"] if _adds_bos(file) else []
     after = ["eos"] if file.get(KEY + "add_eos_token") else []
     added: Any = [{"id": x, "ids": [ids[x]], "tokens": [tokens[ids[x]]]} for x in before + after]
     return TemplateProcessing(single=[*before, "$A", *after], special_tokens=added)
 
 
-def _templates(file: Settings) -> Any:
+def _adds_bos(file: Settings) -> bool:
+    model = file[KEY + "model"]
+    is_usual = model == "llama" or file.get(KEY + "pre") in LIKE_LLAMA3
+    # Gemma 4 needs BOS, although its first files say otherwise.
+    return bool(file.get(KEY + "add_bos_token", is_usual)) or model == "gemma4"
+
+
+def _templates(file: Settings, tokenizer: Any) -> Any:
     """Return the chat template, with its variant for tools if there is one."""
     file.skip(*(key for key in file.values if key.startswith(TEMPLATE)))
     default, for_tools = file.get(TEMPLATE), file.get(f"{TEMPLATE}.tool_use")
+    if _adds_bos(file):
+        default = default and _with_bos(default, tokenizer, None)
+        for_tools = for_tools and _with_bos(for_tools, tokenizer, [PROBE_TOOL])
     return {"default": default or for_tools, "tool_use": for_tools} if for_tools else default
+
+
+def _with_bos(template: str, tokenizer: Any, tools: Tools) -> str:
+    """Make a template start with BOS, which llama.cpp adds to a chat and transformers does not."""
+    prompt = ChatTemplate(with_other_template(tokenizer, template)).probe([QUESTION], tools, True)
+    is_missing = prompt and not prompt.lstrip().startswith(tokenizer.bos_token)
+    return BOS_LINE + template if is_missing else template

@@ -24,6 +24,7 @@ from coterie.serving.loading.source import Source
 from coterie.serving.models.huggingface import TOKENS, can_generate, load_tokenizer, tokenizer_name
 
 TOKENIZER_FILES = ("tokenizer_config.json", "tokenizer.json")
+MIN_SHARED_TOKENS = 0.5  # as a share of the smaller vocabulary
 
 
 def load_engine(
@@ -65,12 +66,29 @@ def find_tokenizer(
         tokenizer = load_run_tokenizer(source)
     else:
         tokenizer = load_tokenizer(name or use.tokenizer or _own_tokenizer(trained), source.root)
+        if name and source.is_huggingface:
+            _check_vocabulary(tokenizer, name, source)
         add_processor_template(tokenizer, tokenizer.name_or_path)
         if isinstance(source.spec, LanguageModelSpec):
             bind_options(tokenizer, trained_options(source))
     check_options(tokenizer, options := template_options or use.template_options or {})
     bind_options(tokenizer, options)
     return tokenizer
+
+
+def _check_vocabulary(tokenizer: Any, name: str, source: Source) -> None:
+    """Raise JobError if a tokenizer belongs to another model than the source's own tokenizer."""
+    try:
+        own = load_tokenizer(str(source.path.resolve()), source.root).get_vocab()
+    except JobError:  # A missing or broken tokenizer is a reason to name another one.
+        return
+    other = tokenizer.get_vocab()
+    # Converters respell some tokens, and fine-tuning adds others.
+    if len(own.items() & other.items()) < MIN_SHARED_TOKENS * min(len(own), len(other)):
+        raise JobError(
+            f"The tokenizer {name} has another vocabulary than {source.name}. Name the tokenizer "
+            "of the model that it was made from, or remove `tokenizer` from `use`."
+        )
 
 
 def _own_tokenizer(trained: TrainedModel) -> str:

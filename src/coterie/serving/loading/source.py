@@ -47,7 +47,8 @@ class Source:
             return cls(path, path.stem)
         if is_gguf(source) and (path.is_file() or not is_run(str(source), Path(runs))):
             return cls(converted_folder(source), model_name(source))
-        has_only_gguf = any(path.glob("*.gguf")) and not any(path.glob(f"*{WEIGHTS_SUFFIX}"))
+        suffixes = {each.suffix.lower() for each in path.glob("*")}
+        has_only_gguf = ".gguf" in suffixes and WEIGHTS_SUFFIX not in suffixes
         if has_only_gguf and not is_run(str(source), Path(runs)):
             ask_for_file(path, (each.name for each in path.iterdir()))
         if (folder := cls(path, path.resolve().name)).is_huggingface:
