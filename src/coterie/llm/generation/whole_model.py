@@ -166,6 +166,7 @@ def whole_model_runner(module: Any, limits: Limits) -> Choice:
     part = WholeModel(module.eval(), limits.context_tokens)
     is_tokenwise = _has_tokenwise_adapters(module)
     if part.device.type == "cpu":
+        _check_adapters(module)
         use_cpu_kernels(part.model, lambda block, forward: setattr(block, "forward", forward))
     watch = functools.partial(part.imitate, lambda: _example(module, 2, limits))
     layers = replaceable_layers(part.model, watch) if is_tokenwise else []
@@ -192,6 +193,16 @@ def _choices(
         yield from lockstep_choices(part)
     reason = NO_CACHE if is_tokenwise else WHOLE_ADAPTER
     yield Choice(UncachedRunner(module), "uncached", UNCACHED.format(reason))
+
+
+def _check_adapters(module: Any) -> None:
+    """Refuse a diverged adapter. On some CPUs, attention over a few tokens hides NaN in keys."""
+    for name, each in module.named_parameters():
+        if ".lora_" in name and not each.isfinite().all():
+            raise UnsupportedModel(
+                f"The adapter has diverged in {name}. Use a version whose weights are finite, or "
+                "train it again with a lower learning rate."
+            )
 
 
 def _has_tokenwise_adapters(module: Any) -> bool:
