@@ -146,7 +146,8 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--runs", "--json"),
         ],
         "finetune": [
-            *("model", "data", *LEARN, "--steps", "--lora", "--full", "--batch", "--lr"),
+            *("model", "data", *LEARN, "--reward", "--teacher", "--teacher-bits", "--tool"),
+            *("--group-size", "--max-new-tokens", "--steps", "--lora", "--full", "--batch", "--lr"),
             *("--max-length", "--validation", "--columns", "--keep", "--ignore"),
             "--template-option",
             *("--stages", "--bits"),

@@ -17,6 +17,7 @@ TASK = {"model": "m:net", "train": "m:train", "test": "m:test"}
 PLAIN = {"name": "j", "task": TASK, "optimizer": "m:sgd", "batch": 8, "until": {"minutes": 1}}
 SCRIPT = {"path": "s.py", "digest": "0"}
 TABLE = {"train": "t.csv", "label": "y", "columns": [{"name": "x", "type": "text"}]}
+PAIRS = {"kind": "language_model", "model": "base", "train": "records.jsonl"}
 GUESTS = {"guests": 9}
 NOISE = {"epsilon": 8, "noise": 1.0}
 # A valid job of each kind, and the values with which it gets each feature.
@@ -33,8 +34,14 @@ KINDS = {
     "guest-privacy": {"federation": GUESTS, "privacy": NOISE},
     "deterministic": {"deterministic": True, "strategy": "all-reduce"},
     "ray": {"engine": {"kind": "ray"}},
+    "post-training": {"task": {**PAIRS, "dpo": {}}},
+    "online": {"task": {**PAIRS, "grpo": {"rewards": ["exact"]}}},
 }
 FEATURES = {
+    "federation": {"federation": GUESTS},
+    "task.lora.dropout": {"task": {"lora": {"dropout": 0.1}}},
+    "full": {"task": {"lora": None}},
+    "test_loss": {"best": "test_loss"},
     "task": {"task": TASK},
     "task.blocks": {"task": {"blocks": "layers"}},
     "task.split_column": {"task": TableSpec(**TABLE, split="time", split_column="day")},

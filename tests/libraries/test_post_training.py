@@ -17,6 +17,7 @@ from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import launch
+from coterie.launch.split_needs import predict_stage_needs
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output
@@ -412,5 +413,7 @@ def test_the_command_recognises_pairs_and_writes_each_section(root, monkeypatch)
     assert "needs the right answer" in dry_run("prompts.jsonl", "--reward", "number")
     assert "names no function" in dry_run("prompts.jsonl", "--reward", "numbers")
     assert "Add --reward or --teacher" in dry_run("prompts.jsonl", "--group-size", "2")
+    with pytest.raises(JobError, match=refusal("online/deploy")):
+        predict_stage_needs(job_of(root, {"grpo": GRPO}), 1)
     with pytest.raises(JobError, match=refusal("post-training/commands")):
         LanguageModel("run", job_of(root, {"dpo": {}}).task, str(root))

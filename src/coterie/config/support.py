@@ -783,7 +783,7 @@ _POST_TRAINING = _group(
         "commands",
         "commands that build the task in one process, such as `coterie simulate`",
         "Their steps need the pool of agents.",
-        "Use `coterie train`. To deploy the job, set `task.stages`.",
+        "Use `coterie train`.",
     ),
 ) + _group(
     "online",
@@ -797,6 +797,12 @@ _POST_TRAINING = _group(
         applies=lambda job: job.task.lora is None,
     ),
     _setting("backup_on", "A backup would lack the rewards, the tools and the teacher."),
+    Restriction(
+        "deploy",
+        "predicting their resources on Kubernetes or Slurm",
+        "The memory of an agent depends on its roles.",
+        "Put the files of rewards and tools into the image.",
+    ),
     _setting("score_every", "They evaluate by steps.", "Set `evaluate_every` in their section."),
     Restriction(
         "test_loss",

@@ -106,6 +106,8 @@ def finetuning_job(
     resumed_task_of: Callable[[Job], LanguageModelSpec | None] = lambda job: None,
 ) -> FinetuningJob:
     """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    if {"chosen", "rejected"} & {*(task.get("columns") or ())}:
+        task = {"dpo": {}, **task}
     try:
         return _finetuning_job(name, task, overrides, resumed_task_of)
     except JobError as error:
@@ -126,9 +128,7 @@ def _finetuning_job(
     job, spec, _ = _draft(name, task, 1.0, overrides)
     config, tokenizer = _open_model(spec, Path(job.root))
     max_length = _max_length(spec, config)
-    lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
-    lr *= next((LR_FACTORS[key] for key in OBJECTIVES if getattr(spec, key)), 1.0)
-    lr = float(f"{lr:.1g}")
+    lr = _learning_rate(spec, getattr(config, "hidden_size", None))
     resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
     if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
         task = {**task, "data_version": version}
@@ -209,6 +209,11 @@ def default_learning_rate(width: int | None, has_lora: bool) -> float:
     """
     rate = min(2e-4 * 4096 / (width or 4096), 1e-3)
     return float(f"{rate if has_lora else rate / 10:.1g}")
+
+
+def _learning_rate(spec: LanguageModelSpec, width: int | None) -> float:
+    factor = next((LR_FACTORS[key] for key in OBJECTIVES if getattr(spec, key)), 1.0)
+    return float(f"{factor * default_learning_rate(width, spec.lora is not None):.1g}")
 
 
 def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:

@@ -7,8 +7,10 @@ from dataclasses import asdict, replace
 import psutil
 
 from coterie.config.job import Job
+from coterie.config.support import unsupported
 from coterie.config.task_specs import TaskSpec
 from coterie.deploy.needs import COORDINATOR_BYTES, HEADROOM, Needs, StageNeeds
+from coterie.errors import JobError
 from coterie.model_split import StageMachine
 from coterie.planner.split.memory import PROCESS_BYTES
 from coterie.planner.split.plan import lacking_bytes, plan_split
@@ -20,6 +22,8 @@ from coterie.types import BYTES_PER_VALUE
 
 def predict_stage_needs(job: Job, num_stages: int) -> StageNeeds:
     """Find the memory with which equal agents hold the model, or check the job's own limit."""
+    if getattr(job.task, "online", None):
+        raise JobError(unsupported("online/deploy"))
     task_type = split_task_type(job)
     task_type.import_libraries(job)
     idle_bytes = max(PROCESS_BYTES, psutil.Process().memory_info().rss)

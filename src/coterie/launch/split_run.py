@@ -27,7 +27,7 @@ from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.stages.pool import AgentPool
-from coterie.stages.training.feed import Feed, FeedContext, Interrupted
+from coterie.stages.training.feed import Feed, FeedContext, Interrupted, feed_of
 from coterie.stages.training.learner import SplitLearner, Step
 from coterie.stages.training.placement import Placement
 from coterie.stages.training.schedule import HyperparameterSchedule
@@ -94,7 +94,8 @@ class SplitLoop:
         def new_learner(state: ShardedState | None = None) -> SplitLearner:
             return SplitLearner(task, self._placement, run.folder, run.log, state)
 
-        self._feed = task.feed(FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner))
+        context = FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner)
+        self._feed = feed_of(task, context)
         work = replace(task.work, optimizer_values=self._optimizer_values)
         agents, engine = self._job.agents, self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)

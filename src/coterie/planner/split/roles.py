@@ -100,13 +100,21 @@ def plan_roles(
     Raises:
         NotEnoughMemory: If the agents cannot hold all roles.
     """
-    options = [*_options(work, machines, previous)]
+    options = [*_options(work, machines, previous)] or [*_options(_lean(work), machines, previous)]
     if not options:
         raise _shortage(work, machines)
     best = min(options, key=lambda each: each.step_s)
     kept = [each for each in options if previous and each.places == previous.places]
     present = min(kept, key=lambda each: each.step_s, default=best)
     return present if present.step_s <= MIN_GAIN_OF_CHANGE * best.step_s else best
+
+
+def _lean(work: OnlineWork) -> OnlineWork:
+    """Return the work with the smallest learner, because the fastest one takes all it can get."""
+    training = work.training
+    bits = training.bits or (16 if work.size.stored_bits <= 16 else None)
+    lean = replace(training, always_recomputes=True, max_micro_tokens=training.longest_tokens)
+    return replace(work, training=replace(lean, bits=bits))
 
 
 def _options(
@@ -143,8 +151,11 @@ def _pipelines(
     lengths = [min(num_stages, len(machines))] if num_stages else range(1, len(machines) + 1)
     for length in lengths:
         if plans := [*search.plans(machines, length, None, max_replicas=1)]:
-            kept = [*search.plans(own, length, None, max_replicas=1)] if len(own) == length else []
-            ranked = sorted([*plans, *kept], key=lambda plan: plan.tokens_per_s)
+            # The search tries only the best machines, which another role may use better.
+            groups = [own, *([each] for each in machines if length == 1)]
+            for group in (each for each in groups if len(each) == length):
+                plans += search.plans(group, length, None, max_replicas=1)
+            ranked = sorted(plans, key=lambda plan: plan.tokens_per_s)
             best = [*{_names(plan.stages): plan for plan in ranked}.values()]  # on the same agents
             best.sort(key=lambda plan: (_names(plan.stages) != present, -plan.tokens_per_s))
             return best[:MAX_CANDIDATES]

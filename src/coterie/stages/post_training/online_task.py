@@ -61,7 +61,7 @@ class OnlineTask(ObjectiveTask):
             *(size, training, job.batch, settings.group_size, prompt_tokens, response_tokens),
             max_lag=self.max_lag,
             num_stages=spec.stages,
-            teacher=self.teacher and self.teacher.size,
-            teacher_bits=spec.distillation and spec.distillation.teacher_bits,
-            teacher_stages=spec.distillation and spec.distillation.teacher_stages,
+            teacher=self.teacher.size if self.teacher else None,
+            teacher_bits=getattr(settings, "teacher_bits", None),
+            teacher_stages=getattr(settings, "teacher_stages", None),
         )

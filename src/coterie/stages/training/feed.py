@@ -5,15 +5,13 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol, cast, runtime_checkable
 
 from coterie.model_split import StageMachine
 from coterie.runs.log import events
 from coterie.stages.pool import AgentPool
-
-if TYPE_CHECKING:
-    from coterie.stages.training.learner import SplitLearner
-    from coterie.stages.training.task import StoredTask
+from coterie.stages.training.learner import SplitLearner
+from coterie.stages.training.task import SplitTask, StoredTask
 
 
 class Interrupted(Exception):
@@ -71,3 +69,17 @@ class StoredFeed(Feed):
 
     async def evaluate(self, learner: SplitLearner) -> dict[str, float]:
         return await learner.evaluate(self.task.score)
+
+
+@runtime_checkable
+class FeedingTask(Protocol):
+    """A task whose samples are computed during the run."""
+
+    def feed(self, context: FeedContext) -> Feed: ...
+
+
+def feed_of(task: SplitTask, context: FeedContext) -> Feed:
+    """Return the task's own feed, or else that of its stored samples."""
+    return (
+        task.feed(context) if isinstance(task, FeedingTask) else StoredFeed(cast(StoredTask, task))
+    )

@@ -29,7 +29,6 @@ from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, sto
 from coterie.shards.split_size import split_size
 from coterie.shards.traits import traits_of
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training.feed import Feed, FeedContext, StoredFeed
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.stages.weights import provide_weights
 from coterie.tasks.fine_tuning import LanguageModel
@@ -105,10 +104,6 @@ class SplitLanguageModel(PretrainedSplit):
         self._has_dropout = bool(spec.lora and spec.lora.dropout) or _has_dropout(
             self.source.config
         )
-
-    def feed(self, context: FeedContext) -> Feed:
-        """Return the feed of the stored examples."""
-        return StoredFeed(self)
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Pack training examples. With dropout, each has its own row and therefore its own seed."""

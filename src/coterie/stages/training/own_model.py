@@ -17,7 +17,6 @@ from coterie.model_split import Shard, Training
 from coterie.shards.own_model import ModelOnDisk, OwnShard
 from coterie.shards.own_model_check import CheckedModel, check_own_model
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training.feed import Feed, FeedContext, StoredFeed
 from coterie.stages.training.task import Evaluator, StageBatch
 from coterie.tasks.building.kinds import from_spec_on
 from coterie.tasks.building.references import instantiate
@@ -62,10 +61,6 @@ class SplitOwnModel:
                 f"{quoted(error).rstrip('.')}. Check the model, the data and the loss."
             ) from error
         return checked
-
-    def feed(self, context: FeedContext) -> Feed:
-        """Return the feed of the task's own data set."""
-        return StoredFeed(self)
 
     def micro_batches(self, indices: Sequence[int], max_tokens: int) -> list[StageBatch]:
         """Divide a batch. With dropout, each sample is a micro-batch with its own seed."""

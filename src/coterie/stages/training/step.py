@@ -79,7 +79,8 @@ class Pipelines:
 
     async def read_weights(self, layout: Layout, is_exact: bool) -> Tensor:
         """Return the trained weights as one vector. Joined stages may send them in 16 bits."""
-        sizes, parts = dict(zip(layout.names, map(math.prod, layout.shapes), strict=True)), {}
+        sizes = dict(zip(layout.names, map(math.prod, layout.shapes), strict=True))
+        parts: dict[str, Tensor] = {}
         for response in await run_all(
             stage.call("read_weights", {"is_rounded": not (is_exact or stage.agent.is_local)})
             for stage in self.replicas[0]

@@ -14,7 +14,6 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.model_split import ModelSize, Shard, Training
 from coterie.stages.pool import RemoteAgent
-from coterie.stages.training.feed import Feed, FeedContext
 from coterie.tasks.building.references import instantiate
 from coterie.training.shard_optimizer import OptimizerFactory
 from coterie.types import Layout
@@ -87,9 +86,6 @@ class SplitTask(Protocol):
     @property
     def data(self) -> Any:
         """The ordinary task, whose model is never built, or the data of a post-training job."""
-
-    def feed(self, context: FeedContext) -> Feed:
-        """Return the source of each step's samples, which also evaluates."""
 
     def micro_batches(self, samples: Sequence[Any], max_tokens: int, /) -> list[StageBatch]:
         """Divide a feed's samples. With dropout, the result must not depend on `max_tokens`."""

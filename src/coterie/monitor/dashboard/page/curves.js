@@ -5,6 +5,10 @@ import { duration, number, sentence } from "./format.js";
 
 const KNOWN = new Map([
   ["train/loss", { title: "Training loss", rank: 1 }],
+  ["train/reward", { title: "Training reward", rank: 1 }],
+  ["train/useful_responses", { title: "Responses", label: "with a gradient", rank: 3.1, fromZero: true }],
+  ["train/cut_off", { title: "Responses", label: "cut off", rank: 3.2 }],
+  ["train/response_tokens", { title: "Tokens per response", rank: 3.3, fromZero: true }],
   ["train/learning_rate", { title: "Learning rate", rank: 3.5, fromZero: true }],
   ["system/samples_per_s", { title: "Samples per second", rank: 4, fromZero: true }],
   ["system/ideal_samples_per_s", { title: "Samples per second", label: "ideal", rank: 5, isReference: true }],
@@ -29,7 +33,7 @@ function placeOf(name, run) {
   const metric = parts.pop();
   if (group === "train" && metric === "learning_rate") return { ...KNOWN.get("train/learning_rate"), label: parts.join("/") };
   const title = sentence(`${group === "train" ? "training " : ""}${metric.replaceAll("_", " ")}`);
-  const rank = metric === "return" ? 0 : group === "train" ? 1 : metric === "test_loss" ? 3 : 2;
+  const rank = metric === "return" || metric === "reward" ? 0 : group === "train" ? 1 : metric === "test_loss" ? 3 : 2;
   return { title, rank, goal, label: parts.join("/") };
 }
 

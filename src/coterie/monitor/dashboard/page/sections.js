@@ -28,11 +28,12 @@ function trainingTiles(run) {
   const metric = best?.metric ?? Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
   const hasSaved = saved_step != null && !run.knowledge.pupils.length; // with separate tasks it is the sum of their steps
   const speed = per_s ?? run["curve:system/samples_per_s"]?.last;
+  const reward = run["curve:train/reward"]?.last;
   const done = run.status.state === "done" ? 1 : fraction;
   const left = isRunning(run) ? eta_s > 0 && `${may_end_sooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
   return [
     tile("Progress", [percent(done), bar(done ?? 0)], [epochs > 0 && `${counted(epochs, "epoch")}, `, `step ${number(step)}`]),
-    tile("Training loss", number(loss), learning_rate == null ? "mean of the latest steps" : `learning rate ${number(learning_rate)}`),
+    reward != null ? tile("Training reward", number(reward), "mean of the latest step") : tile("Training loss", number(loss), learning_rate == null ? "mean of the latest steps" : `learning rate ${number(learning_rate)}`),
     metric in metrics && tile(sentence(words(metric)), score(metrics[metric]),
       until[metric] == null ? "latest evaluation" : `target ${number(until[metric])}`),
     best && tile(`Best ${words(best.metric)}`, number(best.value), best.step != null && `at step ${number(best.step)}`),
