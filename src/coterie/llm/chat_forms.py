@@ -21,6 +21,12 @@ FORMS = (
     *((prompt, response) for prompt in PROMPTS for response in RESPONSES),
     ("text",),
 )
+PAIR_NAMES = (
+    ("chosen", "rejected"),
+    *((f"chosen_{x}", f"rejected_{x}") for x in ("response", "messages", "completion", "answer")),
+    ("chosen_output", "rejected_output"),
+    ("preferred_output", "non_preferred_output"),  # OpenAI
+)
 KNOWN_FORMS = (
     "`messages`, `conversations`, `instruction` and `output`, `prompt` and `completion`, "
     "`question` and `answer`, or `text`"

@@ -22,6 +22,7 @@ from coterie.llm.chat_forms import (
     FORMS,
     KNOWN_FORMS,
     NAME_COLUMNS,
+    PAIR_NAMES,
     PROMPTS,
     RESPONSES,
     SYSTEM_PROMPTS,
@@ -111,7 +112,7 @@ def read_chats(
 def header_forms(options: ChatOptions) -> list[tuple[str, ...]]:
     """Return the sets of columns by which the header of a table is found."""
     own = tuple(map(field_name, options.columns.values()))
-    known = [*FORMS, ("chosen", "rejected")]  # Pairs are read so that their refusal can say why.
+    known = [*FORMS, *PAIR_NAMES]  # Pairs are read so that their refusal can say why.
     return [own, *known] if own else known
 
 

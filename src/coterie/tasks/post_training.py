@@ -20,9 +20,9 @@ from coterie.errors import JobError
 from coterie.llm.chat_template import Tools, end_token_ids
 from coterie.llm.chat_tokens import naming_place
 from coterie.llm.model import load_base_tokenizer
-from coterie.llm.post_training.built_in_rewards import check_answer
+from coterie.llm.post_training.built_in_rewards import check_answer, check_separators
 from coterie.llm.post_training.pairs import Pairs, load_pairs
-from coterie.llm.post_training.prompts import Prompts, load_prompts
+from coterie.llm.post_training.prompts import Prompt, Prompts, load_prompts
 from coterie.runs.signature import Signature
 from coterie.tasks.building.references import resolve
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, max_length
@@ -50,10 +50,8 @@ class PostTrainingData:
             records = load_pairs(spec, root, tokenizer, length, stop_ids)
         else:
             records = load_prompts(spec, root, tokenizer, length, tools)
-            for prompt in (*records.train, *records.validation):
-                with naming_place(prompt.place):
-                    for name in spec.grpo.rewards if spec.grpo else ():
-                        check_answer(name, prompt.answer)
+            for name in spec.grpo.rewards if spec.grpo else ():
+                _check_answers(name, [*records.train, *records.validation])
         return cls(records, tokenizer, frozenset({*stop_ids, *end_token_ids(tokenizer)}), length)
 
     @property
@@ -88,6 +86,14 @@ class PostTrainingData:
         if isinstance(self.records, Prompts):
             return (np.array(each.tokens, np.int64) for each in records)
         return (each["input_ids"] for pair in records for side in pair for each in side)
+
+
+def _check_answers(reward: str, prompts: Sequence[Prompt]) -> None:
+    for prompt in prompts:
+        with naming_place(prompt.place):
+            check_answer(reward, prompt.answer)
+    if reward == "number":
+        check_separators({prompt.place: prompt.answer for prompt in prompts})
 
 
 def objective_loss(spec: LanguageModelSpec, root: str | Path) -> Callable[..., Tensor]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from fractions import Fraction
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,21 @@ WITH_ANSWER, WITH_ARGUMENT = ("exact", "number"), ("regex", "schema")
 MAX_DIGITS = 400
 _UNSIGNED = r"(?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d+)?|(?<![\w.])\.\d+"
 _NUMBER = re.compile(rf"((?<![\w)])-[$€£]?)?({_UNSIGNED})(?:/(\d+))?((?:[eE][-+]?\d{{1,3}})?)")
-_FRACTION = re.compile(r"\\[dt]?frac\{(\d+)\}\{(\d+)\}")
-_BOXED = re.compile(r"\\boxed\{((?:[^{}]|\{[^{}]*\})*)\}")
-_FORMULA = re.compile(r"\\(?![$%])|[\^√π]")
+_FRACTION = re.compile(r"\\[dt]?frac(?:\{(-?\d+)\}|(\d))(?:\{(\d+)\}|(\d))")
+_BOXED = re.compile(r"\\boxed\s*\{")
+# The signs and units of LaTeX that leave a number's value unchanged
+_DECORATION = re.compile(
+    r"\^\{?\\circ\}?|\\(?:text(?:bf)?|math(?:rm|bf)|mbox)\b|\\[$%!,;()\[\]]|[{}]"
+)
+_FORMULA = re.compile(
+    r"[\\^√π²³·<>±\N{MULTIPLICATION SIGN}]"
+    r"|\d[xyzin]\b|\b[a-z][-+/]\d"  # variables
+    r"|[-+/]\s|[\w)][+/]\D"  # operators
+    r"|\d-(?!\w)|\(\d+\)"  # the negative numbers of accountants
+)
+_RESULT = re.compile(r"=|(?i:answer(?: is)?:|answer is)")
 _DECIMAL_COMMA = re.compile(r"-?(0,\d+|\d+,(\d\d?|\d{4,}))")
+_ONE_SEPARATOR = re.compile(r"-?[1-9]\d{0,2}[,.]\d{3}")
 _FENCED = re.compile(r"```(?:json)?\s*(.*?)\s*```", re.DOTALL)
 
 
@@ -64,13 +76,25 @@ def check_answer(name: str, answer: Any) -> None:
         (expected_number if name == "number" else expected_text)(answer)
 
 
+def check_separators(answers: Mapping[str, Any]) -> None:
+    """Refuse answers such as 1,125 if others have a decimal comma. The keys are their places."""
+    texts = {place: expected_text(answer) for place, answer in answers.items()}
+    decimal = next(filter(_DECIMAL_COMMA.fullmatch, texts.values()), None)
+    for place, text in texts.items() if decimal else ():
+        if _ONE_SEPARATOR.fullmatch(text):
+            raise JobError(
+                f"The answer {text!r} in {place} may have a decimal or a thousands separator, "
+                f"because another one is {decimal!r}. Write all numbers with a decimal point."
+            )
+
+
 def expected_text(answer: Any) -> str:
     """Return the text that a right response has."""
     if isinstance(answer, list | dict):
         raise JobError(
             f"The answer {answer!r:.60} is not a text. Write it as one, or use your own reward."
         )
-    return (answer if isinstance(answer, str) else json.dumps(answer)).strip()
+    return (json.dumps(answer) if isinstance(answer, bool) else str(answer)).strip()
 
 
 def final_number(text: str) -> Fraction | None:
@@ -79,9 +103,24 @@ def final_number(text: str) -> Fraction | None:
     >>> [str(final_number(each)) for each in ("7-15 = -8.", "$1,200.50", "\\\\boxed{3/4} of 8")]
     ['-8', '2401/2', '3/4']
     """
-    if not (numbers := _NUMBER.findall(_final_part(text))):
+    boxed = _last_boxed(text)
+    if boxed is not None:
+        return _only_number(boxed)
+    return _value(numbers[-1]) if (numbers := _NUMBER.findall(_plain(text))) else None
+
+
+def _only_number(text: str) -> Fraction | None:
+    """Return the result that a text states, unless it is a formula or several numbers."""
+    result = _DECORATION.sub("", _RESULT.split(_plain(text))[-1])
+    is_choice = len(re.findall(r"\b[a-z]\s*=", text)) > 1 and re.search(r",|\bor\b", text)
+    numbers = _NUMBER.findall(result)
+    if len(numbers) != 1 or _FORMULA.search(result) or is_choice:
         return None
-    sign, digits, divisor, exponent = numbers[-1]
+    return _value(numbers[0])
+
+
+def _value(parts: tuple[str, ...]) -> Fraction | None:
+    sign, digits, divisor, exponent = parts
     if len(digits + divisor) > MAX_DIGITS or not int(divisor or 1):
         return None
     return (-1 if sign else 1) * Fraction(digits.replace(",", "") + exponent) / int(divisor or 1)
@@ -92,13 +131,8 @@ def expected_number(answer: Any) -> Fraction:
     text = expected_text(answer).rpartition("####")[2].strip()  # GSM8K marks its results so.
     if _DECIMAL_COMMA.fullmatch(text):
         text = text.replace(",", ".")
-    part, number = _final_part(text), final_number(text)
-    is_sentence = len(part.split()) > 2 and not _BOXED.search(text)
-    if (
-        number is None
-        or _FORMULA.search(part)
-        or (len(_NUMBER.findall(part)) > 1 and not is_sentence)
-    ):
+    boxed = _last_boxed(text)
+    if (number := _only_number(text if boxed is None else boxed)) is None:
         raise JobError(
             f"The answer {text[-60:]!r} is not a single number, which the reward `number` needs. "
             "Correct it, remove the record, or use your own reward function."
@@ -106,11 +140,24 @@ def expected_number(answer: Any) -> Fraction:
     return number
 
 
-def _final_part(text: str) -> str:
-    boxed = _BOXED.findall(text)
-    return (
-        _FRACTION.sub(r"\1/\2", boxed[-1] if boxed else text).replace("−", "-").replace("{,}", ",")
-    )
+def _last_boxed(text: str) -> str | None:
+    """Return the content of the last `\\boxed{}`, which is empty if the box is cut off."""
+    *before, last = _BOXED.split(text)
+    if not before:
+        return None
+    depths = accumulate((each == "{") - (each == "}") for each in last)
+    return last[: next((n for n, depth in enumerate(depths) if depth < 0), 0)]
+
+
+def _plain(text: str) -> str:
+    """Write the fractions, signs and separators of LaTeX as plain text does."""
+
+    def fraction(found: re.Match[str]) -> str:
+        is_mixed = text[: found.start()][-1:].isdigit()
+        return " " * is_mixed + "/".join(filter(None, found.groups()))
+
+    plain = re.sub("[\N{MINUS SIGN}\N{EN DASH}]", "-", _FRACTION.sub(fraction, text))
+    return re.sub(r"\{,\}|,\\!\s*|(?<=\d)\\,(?=\d{3})", ",", plain).replace("\\$", "$")
 
 
 def _schema_check(path: Path) -> Check:
@@ -124,6 +171,11 @@ def _schema_check(path: Path) -> Check:
         kind.check_schema(schema)
     except (OSError, ValueError, TypeError, jsonschema.SchemaError) as error:
         raise JobError(f"{path} is no JSON Schema ({quoted(error):.200}). Correct it.") from None
+    if isinstance(schema, dict) and schema and schema.keys().isdisjoint(kind.VALIDATORS):
+        raise JobError(
+            f"{path} has no keyword of JSON Schema, so it would accept any JSON. Describe the "
+            "response with keywords such as `type` and `properties`."
+        )
     # With an empty registry, a reference to another host is an error instead of a download.
     validator = kind(schema, registry=referencing.Registry())
 

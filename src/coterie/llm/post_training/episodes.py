@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -82,10 +83,14 @@ class Dialogue:
         self._tokenizer, self.end_tokens, self._tools = tokenizer, end_tokens, tools
         self._settings, self._max_length = settings, max_length
         self._format, self._template = ChatFormat(tokenizer, end_tokens), ChatTemplate(tokenizer)
+        self._allows_several_calls = False
         if tools:
             if self._format.calls is None:
                 raise JobError(NO_TOOLS)
-            self._result_tokens([ToolCall(tools[0]["function"]["name"], "{}")], ["Done."])
+            call = ToolCall(tools[0]["function"]["name"], "{}")
+            self._result_tokens([call], ["Done."])
+            with suppress(JobError):  # Llama's templates refuse a second call in a turn.
+                self._allows_several_calls = bool(self._result_tokens([call] * 2, ["Done."] * 2))
 
     def room(self, episode: Episode) -> int:
         """Return the number of tokens that the model may still generate."""
@@ -104,7 +109,9 @@ class Dialogue:
         episode.messages.append({"role": "assistant", **message})
         episode.answer, episode.is_cut_off = parsed.text, tokens[-1] not in self.end_tokens
         num_turns = sum(each["role"] == "assistant" for each in episode.messages)
-        if has_calls and not episode.is_cut_off and num_turns < self._settings.max_turns:
+        max_turns = self._settings.max_turns
+        has_place = len(parsed.calls) == 1 or self._allows_several_calls
+        if has_calls and has_place and not episode.is_cut_off and num_turns < max_turns:
             episode.calls = parsed.calls
         else:
             episode.is_finished, episode.is_cut_off = True, episode.is_cut_off or bool(has_calls)
@@ -131,6 +138,7 @@ class Dialogue:
 
     def _result_tokens(self, calls: Sequence[ToolCall], results: Sequence[str]) -> list[int]:
         """Return the tokens between the end of a turn with calls and the start of the next one."""
+        calls = [ToolCall(each.name, "{}") for each in calls]  # The model may write any arguments.
         marked, text = self._render(calls, [_RESULT] * len(calls)), self._render(calls, results)
         before = marked.partition(_RESULT)[0]
         stop = Endings(self._template, self.end_tokens).last_stop(before)

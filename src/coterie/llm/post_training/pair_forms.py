@@ -9,55 +9,77 @@ from typing import Any
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chat_forms import CONVERSATIONS, PROMPTS, field_name, is_filled
+from coterie.llm.chat_forms import (
+    CONVERSATIONS,
+    PAIR_NAMES,
+    PROMPTS,
+    are_messages,
+    field_name,
+    is_filled,
+    parse_cell,
+)
+from coterie.llm.chat_marks import Marks
 from coterie.llm.chat_messages import fields_of, messages_in_cell
 from coterie.llm.chat_rendering import num_shared
+from coterie.llm.chat_template import check_text
 from coterie.llm.chats import Chat, parse_chat
 
-PAIR_NAMES = (
-    ("chosen", "rejected"),
-    *((f"chosen_{x}", f"rejected_{x}") for x in ("response", "messages", "completion", "answer")),
-    ("chosen_output", "rejected_output"),
-    ("preferred_output", "non_preferred_output"),  # OpenAI
-)
-ONLY_REJECTED = "rejected_response"  # ms-swift, whose conversation ends with the chosen response
+# In the form of ms-swift, the conversation ends with the chosen response.
+ONLY_REJECTED = ("rejected_response", "rejected_messages")
 _TRANSCRIPT_TURN = re.compile(r"(?:^|\n\n)(Human|Assistant): ?")  # Anthropic's HH-RLHF
+_OPEN_TRANSCRIPT = re.compile(r"(\n\n)?Human: .*\n\nAssistant: ?", re.DOTALL)
+_NO_PROMPT = (
+    "The pair has no prompt. Add the field `prompt`, or name your own with --columns prompt=NAME."
+)
 
 
 def pair_headers(options: ChatOptions) -> list[tuple[str, ...]]:
     """Return the sets of columns by which the header of a table is found."""
     own = [field_name(options.columns.get(role, role)) for role in ("chosen", "rejected")]
-    return [tuple(own), *PAIR_NAMES]
+    return [tuple(own), *PAIR_NAMES, *((name,) for name in ONLY_REJECTED)]
 
 
 def parse_pair(place: str, record: object, options: ChatOptions) -> tuple[Chat, Chat, list[str]]:
     """Return the chosen and the rejected conversation, and the names of the unused fields.
 
-    The messages that both conversations start with have a weight of 0.
+    The messages that both conversations start with have a weight of 0. Both are empty if one of
+    the responses is, and plain texts if the record has only two texts that begin alike.
     """
-    fields = fields_of(record)
-    if isinstance(wrapped := fields.get("input"), dict) and "messages" in wrapped:  # OpenAI
+    is_ignored = Marks(options).is_ignored
+    fields = {name: value for name, value in fields_of(record).items() if not is_ignored(name)}
+    wrapped = parse_cell(fields.get("input"))  # OpenAI
+    if isinstance(wrapped, dict) and "messages" in wrapped:
         fields = {**fields, "input": None, **fields_of(wrapped)}
     names = next((each for each in pair_headers(options) if fields.keys() >= {*each}), None)
-    if names is None and ONLY_REJECTED in fields:
-        rejected = fields.pop(ONLY_REJECTED)
-        chosen, unused = parse_chat(place, fields, options)
-        if not chosen.responses:
-            raise JobError("The record has no chosen response. Add it, or remove the record.")
-        fields = {"messages": chosen.messages[:-1], "tools": chosen.tools}
-        return *_paired(
-            chosen, _side(place, fields, rejected, replace(options, columns={}))[0]
-        ), unused
     if names is None:
         raise JobError(
             f"The record has the fields {', '.join(fields):.200}, but a pair needs `chosen` and "
             "`rejected`. Add them, or name your own, as in --columns chosen=NAME,rejected=NAME."
         )
     values = [fields.pop(name) for name in names]
-    if empty := [name for name, value in zip(names, values, strict=True) if not is_filled(value)]:
-        raise JobError(f"The field `{empty[0]}` is empty. Add the response, or remove the record.")
-    (chosen, unused), (rejected, _) = (_side(place, fields, each, options) for each in values)
+    if not all(map(is_filled, values)):
+        return Chat(place), Chat(place), []
+    fields = {name: value for name, value in fields.items() if is_filled(value)}
+    if len(values) == 1:
+        chosen, unused = parse_chat(place, fields, options)
+        if not chosen.messages or chosen.messages[-1]["role"] != "assistant":
+            raise JobError("The record has no chosen response. Add it, or remove the record.")
+        fields = {"messages": chosen.messages[:-1], "tools": chosen.tools}
+        rejected, _ = _side(place, fields, values[0], replace(options, columns={}))
+    elif not fields and _are_continuations(*values):
+        chosen, rejected = (Chat(place, text=check_text(each, "The text")) for each in values)
+        return chosen, rejected, []
+    else:
+        (chosen, unused), (rejected, _) = (_side(place, fields, each, options) for each in values)
     return *_paired(chosen, rejected), unused
+
+
+def _are_continuations(chosen: Any, rejected: Any) -> bool:
+    """Return whether two texts start with the same word, like TRL's pairs without a prompt."""
+    if not all(isinstance(parse_cell(each), str) for each in (chosen, rejected)):
+        return False
+    first, second = chosen.split()[:1], rejected.split()[:1]
+    return first == second and not _TRANSCRIPT_TURN.match(chosen.lstrip())
 
 
 def _side(
@@ -65,13 +87,18 @@ def _side(
 ) -> tuple[Chat, list[str]]:
     """Read a record as if it had only one of its responses."""
     columns = {r: n for r, n in options.columns.items() if r not in ("chosen", "rejected")}
-    value = messages_in_cell(value, options.data_version)
+    is_message = are_messages([parsed := parse_cell(value)])
+    value = [parsed] if is_message else messages_in_cell(value, options.data_version)
     named = [field_name(columns[role]) for role in ("prompt", "messages") if role in columns]
-    has_prompt = any(is_filled(fields.get(name)) for name in named or PROMPTS)
+    prompt = next((name for name in named or PROMPTS if is_filled(fields.get(name))), None)
     has_history = any(is_filled(fields.get(name)) for name in CONVERSATIONS)
-    if isinstance(value, str) and not (has_prompt or has_history):
+    if isinstance(value, str) and not (prompt or has_history):
         value = _transcript(value)
-    is_whole = not has_prompt and isinstance(value, list) and _starts_conversation(value)
+    elif isinstance(value, str) and prompt and _OPEN_TRANSCRIPT.fullmatch(str(fields[prompt])):
+        fields, value = {**fields, prompt: _transcript(fields[prompt])[:-1]}, value.lstrip(" ")
+    is_whole = not prompt and isinstance(value, list) and _starts_conversation(value)
+    if not (prompt or has_history or is_whole):
+        raise JobError(_NO_PROMPT)
     columns["messages" if is_whole else "response"] = "own response"
     return parse_chat(place, {**fields, "own_response": value}, replace(options, columns=columns))
 
@@ -84,10 +111,7 @@ def _starts_conversation(messages: Sequence[Any]) -> bool:
 def _transcript(text: str) -> list[dict[str, str]]:
     before, *parts = _TRANSCRIPT_TURN.split(text)
     if before.strip() or not parts:
-        raise JobError(
-            "The pair has no prompt. Add the field `prompt`, or name your own with --columns "
-            "prompt=NAME."
-        )
+        raise JobError(_NO_PROMPT)
     roles = ("user" if speaker == "Human" else "assistant" for speaker in parts[::2])
     return [{"role": role, "content": each} for role, each in zip(roles, parts[1::2], strict=True)]
 

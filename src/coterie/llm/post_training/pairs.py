@@ -15,7 +15,6 @@ from coterie.data.progress import progress
 from coterie.data.sources import reading
 from coterie.llm.chat_endings import Endings
 from coterie.llm.chat_examples import IGNORED, Example
-from coterie.llm.chat_marks import Marks
 from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate
 from coterie.llm.chat_tokens import TokenizedFile, size_of
 from coterie.llm.chats import Chat, note_fields, note_places
@@ -24,8 +23,14 @@ from coterie.llm.image_examples import ExampleTokens
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair
 from coterie.llm.post_training.records import RecordReader
 from coterie.llm.template_options import Options, check_options
+from coterie.llm.token_tree import shared_length
 
 Parsed = tuple[Chat, Chat, list[str]]
+
+PLAIN_TEXTS = (
+    "These pairs have no prompt, so they are trained as plain texts from where they differ, "
+    "without the chat template"
+)
 
 
 class Pair(NamedTuple):
@@ -70,7 +75,7 @@ def load_pairs(
     template = ChatTemplate(tokenizer, spec.template_options, spec.template_date)
     train = reader.read(spec.train, parse, is_training=True)
     held_out = reader.read(names, parse, False) if (names := reader.validation_files) else []
-    chats = [each[0] for _, parsed in train for each in parsed]
+    chats = [each[0] for _, parsed in train for each in parsed if each[0].messages]
     template = template.with_variables(choose_options(template, Endings(template, stop_ids), chats))
     tokenizing = _Tokenizing(reader, template, Endings(template, stop_ids), max_length)
     parts = ([p for each in files for p in tokenizing.pairs(*each)] for files in (train, held_out))
@@ -96,6 +101,7 @@ class _Tokenizing:
         pairs, skipped = [], []
         for (chosen, *_), both in zip(parsed, sides, strict=True):
             pair = Pair(*(examples.get(chat.place, ()) for chat in both))
+            pair = self._continuations(*both) if chosen.text else pair
             first, second = ([each["input_ids"].tobytes() for each in side] for side in pair)
             if first and second and first != second:
                 pairs.append(pair)
@@ -105,11 +111,27 @@ class _Tokenizing:
             f"Skipped {len(skipped):,} pairs in which a response is empty, or both are equal "
             f"within {self.max_length:,} tokens"
         )
-        is_ignored = Marks(self.reader.spec.chat_options).is_ignored
-        unused = dict.fromkeys(n for *_, names in parsed for n in names if not is_ignored(n))
+        unused = dict.fromkeys(name for *_, names in parsed for name in names)
+        texts = [(a.place, max(map(len, self._tokens(a, b)))) for a, b, _ in parsed if a.text]
+        long = [place for place, length in texts if length > self.max_length]
+        self.reader.note(file, note_places(PLAIN_TEXTS, [place for place, _ in texts]))
+        self.reader.note(file, note_places(f"Truncated to {self.max_length:,} tokens", long))
         self.reader.note(file, note_places(text, skipped))
         self.reader.note(file, note_fields("These fields are not used for training", unused))
         return pairs
+
+    def _tokens(self, *chats: Chat) -> list[list[int]]:
+        tokenizer = self.template.tokenizer
+        end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
+        encoded = tokenizer([chat.text for chat in chats], verbose=False)["input_ids"]
+        return [ids if ids[-1:] == end else ids + end for ids in encoded]
+
+    def _continuations(self, chosen: Chat, rejected: Chat) -> Pair:
+        """Return the examples of two plain texts, whose common beginning is their prompt."""
+        sides = [np.array(ids[: self.max_length]) for ids in self._tokens(chosen, rejected)]
+        start = max(1, shared_length(*sides))
+        examples = (ExampleTokens(ids, np.arange(len(ids)) >= start, None) for ids in sides)
+        return Pair(*([_example(each)] if each.is_label.any() else [] for each in examples))
 
     def _examples(self, file: DataFile, chats: Sequence[Chat]) -> dict[str, list[Example]]:
         """Return the examples of each conversation by its place."""

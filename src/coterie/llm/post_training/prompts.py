@@ -11,18 +11,15 @@ from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.data_file import DataFile
 from coterie.errors import JobError
-from coterie.llm.chat_forms import CONVERSATIONS, PROMPTS, RESPONSES, field_name, is_filled
-from coterie.llm.chat_messages import fields_of, messages_in_cell
 from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, Tools
-from coterie.llm.chats import Chat, note_places, parse_chat, parse_prompts
+from coterie.llm.chats import Chat, note_fields, note_places
 from coterie.llm.escaped_text import encode
 from coterie.llm.markers import Markers
+from coterie.llm.post_training.built_in_rewards import is_built_in
+from coterie.llm.post_training.prompt_forms import Question, parse_questions, prompt_headers
 from coterie.llm.post_training.records import RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.template_options import bind_options, check_options
-
-PROBLEM = "problem"  # the prompt of MATH and of the data sets that are derived from it
-ANSWERS = ("answer", "solution", "ground_truth", *RESPONSES)
 
 
 @dataclass(frozen=True)
@@ -63,19 +60,33 @@ def load_prompts(
     options = spec.chat_options
     check_options(tokenizer, spec.template_options)
     bind_options(tokenizer, spec.template_options)
-    own = tuple(map(field_name, options.columns.values()))
-    names = (*PROMPTS, PROBLEM, *CONVERSATIONS, "text")
-    forms = [own] if own else [*((n, a) for n in names for a in ANSWERS), *((n,) for n in names)]
-    reader = RecordReader[list[Prompt]](spec, root, forms)
+    reader = RecordReader[list[Prompt]](spec, root, prompt_headers(options))
     parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), options, tools)
 
     def read(files: str | list[str] | None, is_training: bool) -> Iterator[Prompt]:
         for file, records in reader.read(files, parse, is_training) if files else ():
+            _check_document(file, records)
             yield from _fitting(reader, file, [p for each in records for p in each], max_length)
 
     parts = [*read(spec.train, True)], [*read(reader.validation_files, False)]
+    if not spec.grpo or all(map(is_built_in, spec.grpo.rewards)):
+        reader.notes += note_fields("These fields are not used for training", parse.unused)
+    if parse.has_texts and tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
+        reader.notes.append(
+            "The model continues each `text` without its chat template. To have it respond as an "
+            "assistant, pass --columns prompt=text."
+        )
     train, validation = reader.split(*parts, key=lambda prompt: prompt.tokens)
     return Prompts(train, validation, reader.notes, spec.template_options)
+
+
+def _check_document(file: DataFile, records: Sequence[Sequence[Prompt]]) -> None:
+    """Refuse a text file, which is read as one document although it may list prompts."""
+    if file.suffix in (".txt", ".md") and len(records) == 1 and "text" in records[0][0].columns:
+        raise JobError(
+            f"{file} is a plain text, which does not show where each prompt ends. Use a .csv file "
+            "with the column `prompt`, or a .jsonl file with that field."
+        )
 
 
 def _fitting(
@@ -95,54 +106,24 @@ class _Parser:
     def __init__(self, template: ChatTemplate, options: ChatOptions, tools: Tools) -> None:
         self._template, self._options, self._tools = template, options, tools
         self._format = ChatFormat(template.tokenizer, ())
+        self.unused: dict[str, None] = {}
+        self.has_texts = False
 
     def __call__(self, place: str, record: Any) -> list[Prompt]:
-        fields, options = fields_of(record), self._options
-        if missing := [n for n in options.columns.values() if field_name(n) not in fields]:
-            raise JobError(f"--columns names the field `{missing[0]}`, which is missing. Add it.")
-        known = (*PROMPTS, *CONVERSATIONS, "text")
-        if fields.keys().isdisjoint(known) and options.columns.keys().isdisjoint(known):
-            if PROBLEM not in fields:
-                raise JobError(
-                    f"The record has the fields {', '.join(fields):.200}, but needs a `prompt`. "
-                    "Add it, or name your own field with --columns prompt=NAME."
-                )
-            options = replace(options, columns={**options.columns, "prompt": PROBLEM})
-        name, answer = self._answer(place, fields, options)
-        columns = dict(record) if isinstance(record, Mapping) else {}
-        asked = {n: v for n, v in fields.items() if n not in RESPONSES or n in self._prompt_fields}
-        if "response" in options.columns:  # An answer can be any value, unlike a response.
-            asked[field_name(options.columns["response"])] = ""
-        return [
-            Prompt(place, self._tokens(chat), self._written(chat, fields), columns, answer, name)
-            for chat, _ in parse_prompts(place, asked, options)
-        ]
+        columns, prompts = dict(record) if isinstance(record, Mapping) else {}, []
+        for each in parse_questions(place, record, self._options):
+            self.unused.update(dict.fromkeys(each.unused))
+            self.has_texts |= not each.chat.messages
+            tokens, written = self._tokens(each.chat), self._written(each)
+            prompts.append(Prompt(place, tokens, written, columns, each.answer, each.answer_field))
+        return prompts
 
-    @property
-    def _prompt_fields(self) -> set[str]:
-        return {field_name(n) for role, n in self._options.columns.items() if role != "response"}
-
-    def _answer(self, place: str, fields: dict[str, Any], options: ChatOptions) -> tuple[str, Any]:
-        """Return the name of the field with the right answer, and its value."""
-        named = options.columns.get("response")
-        for name in [field_name(named)] if named else ANSWERS:
-            is_free = name not in self._prompt_fields and not (name in options.ignore and not named)
-            if name in fields and is_free:
-                return name, fields[name] if is_filled(fields[name]) else None
-        if not named and fields.keys() & CONVERSATIONS:
-            messages = parse_chat(place, dict(fields), options)[0].messages
-            if messages and messages[-1]["role"] == "assistant":
-                return "messages", messages[-1]["content"]
-        return "", None
-
-    def _written(self, chat: Chat, fields: Mapping[str, Any]) -> Any:
-        if not chat.messages:
-            return chat.text
-        names = (*self._prompt_fields, *PROMPTS, *CONVERSATIONS)
-        values = (messages_in_cell(fields.get(name), self._options.data_version) for name in names)
-        if self._tools or any(isinstance(value, list) for value in values):
-            return [{k: v for k, v in each.items() if k != "weight"} for each in chat.messages]
-        return chat.messages[-1]["content"]
+    def _written(self, question: Question) -> Any:
+        if not (messages := question.chat.messages):
+            return question.chat.text
+        if self._tools or question.has_messages:
+            return [{k: v for k, v in each.items() if k != "weight"} for each in messages]
+        return messages[-1]["content"]
 
     def _tokens(self, chat: Chat) -> tuple[int, ...]:
         tokenizer = self._template.tokenizer

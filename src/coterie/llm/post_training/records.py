@@ -11,9 +11,10 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.data_file import DataFile
 from coterie.data.sources import DataSource, files_of, reading
 from coterie.errors import JobError
+from coterie.llm.chat_forms import field_name
 from coterie.llm.chat_marks import Marks
 from coterie.llm.chat_messages import fields_of
-from coterie.llm.chat_records import Forms, read_records
+from coterie.llm.chat_records import Forms, Records, read_records
 from coterie.llm.chat_tokens import naming_place
 from coterie.llm.chats import note_places
 from coterie.llm.validation_split import held_out_records
@@ -40,7 +41,7 @@ class RecordReader(Generic[Item]):
     def _read_file(
         self, file: DataFile, parse: Callable[[str, Any], Item], is_training: bool
     ) -> list[Item]:
-        marks, items, excluded = Marks(self.spec.chat_options), {}, []
+        marks, items, excluded = Marks(self.spec.chat_options), [], []
         with reading(file):
             records, notes = read_records(file, self.forms)
             for place, record in records:
@@ -52,14 +53,24 @@ class RecordReader(Generic[Item]):
                     f"--keep names the field `{min(marks.missing)}`, which no record has. Correct "
                     "the name."
                 )
+            if is_training:
+                self._check_columns(records)
             skipped = set() if marks.missing else set(excluded)
-            for number, (place, record) in enumerate(records):
+            for place, record in records:
                 if place not in skipped:
                     with naming_place(place):
-                        items[number] = parse(place, record)
+                        items.append(parse(place, record))
         text = f"Skipped the records that --keep excludes ({len(skipped):,} in all)"
         self.note(file, [*notes, *note_places(text, excluded if skipped else [])])
-        return [*items.values()]
+        return items
+
+    def _check_columns(self, records: Records) -> None:
+        present = {name for _, record in records for name in fields_of(record)}
+        for name in map(field_name, self.spec.columns.values()):
+            if present.isdisjoint((name, name.partition(".")[0])):
+                raise JobError(
+                    f"--columns names the field `{name}`, which no record has. Correct the name."
+                )
 
     def note(self, file: DataFile, notes: Sequence[str]) -> None:
         """Add warnings about a file."""

@@ -47,7 +47,7 @@ class UserCode:
 
     def __init__(self, root: str, rewards: Sequence[str], tools: Sequence[str]) -> None:
         self._root, self._modules = Path(root), dict[Path, ModuleType]()
-        sys.path.insert(0, root)
+        _add_to_path(root)
         self._rewards = [
             (name, built_in(name, self._root) if is_built_in(name) else self._load(name))
             for name in rewards
@@ -85,7 +85,7 @@ class UserCode:
             return json.dumps({"error": str(error)}), ""
         try:
             return str(_awaited(function(**arguments))), ""
-        except Exception as error:  # The model may learn to avoid it.
+        except (Exception, SystemExit) as error:  # The model may learn to avoid it.
             return json.dumps({"error": str(error)}), f"The tool {name} raised {quoted(error):.200}"
 
     def rewards(self, responses: Sequence[Mapping[str, Any]], num_steps: int) -> list[float]:
@@ -132,15 +132,23 @@ class UserCode:
 
     def _import(self, path: Path) -> ModuleType:
         if path not in self._modules:
-            sys.path.insert(0, str(path.parent))  # The file may import its neighbours.
+            _add_to_path(str(path.parent))  # The file may import its neighbours.
             known = sys.modules.get(path.stem)
             if known and getattr(known, "__file__", None) == str(path):
                 return known
-            name = f"{path.stem}_{len(self._modules)}" if known else path.stem
+            found = known or importlib.util.find_spec(path.stem.partition(".")[0])
+            is_taken = known or (found and getattr(found, "origin", None) != str(path))
+            name = f"{path.stem}_{len(self._modules)}" if is_taken else path.stem
             spec: Any = importlib.util.spec_from_file_location(name, path)
             self._modules[path] = sys.modules[name] = importlib.util.module_from_spec(spec)
             spec.loader.exec_module(self._modules[path])
         return self._modules[path]
+
+
+def _add_to_path(folder: str) -> None:
+    """Let a folder's modules hide installed packages, but not the standard library."""
+    places = (n for n, each in enumerate(sys.path) if each.endswith("-packages"))
+    sys.path.insert(next(places, len(sys.path)), folder)
 
 
 def _arguments(responses: Sequence[Mapping[str, Any]], num_steps: int) -> dict[str, Any]:
@@ -174,7 +182,7 @@ def _checked(name: str, value: Any, response: Mapping[str, Any]) -> float | None
     if getattr(value, "ndim", None) == 0:
         value = value.item()
     if value is None or (isinstance(value, numbers.Real) and math.isfinite(value)):
-        return value and float(value)
+        return None if value is None else float(value)
     raise JobError(
         f"The reward {name} returned {value!r:.40}, which is not a finite number, for the response "
         f"{response['text']!r:.80} to {response['place']}. {RESUME}"

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from coterie.errors import JobError, UserCodeError
@@ -54,6 +56,7 @@ class UserProcess:
                 requests.flush()
                 line = responses.readline()
         if not line:
+            self.close()
             raise RewardError(
                 f"The process of the rewards and tools {describe_exit(self._process.wait())}. See "
                 "`coterie logs` for its output, correct the functions, and resume the run."
@@ -64,8 +67,10 @@ class UserProcess:
         return result
 
     def close(self) -> None:
-        """End the process, even during a call."""
-        self._process.kill()
+        """End the process and its children, even during a call."""
+        if self._process.returncode is None:  # Afterwards, its id may belong to another process.
+            with suppress(OSError):
+                os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         for pipe in filter(None, (self._process.stdin, self._process.stdout)):
             with suppress(OSError):
@@ -78,6 +83,8 @@ def main(parent_pid: int) -> None:
     requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # What the functions print goes to the log.
+    # A forked worker that kept the pipe open would hide a crash of this process.
+    os.register_at_fork(after_in_child=partial(os.dup2, 2, responses.fileno(), inheritable=False))
     code: UserCode | None = None
     for method, arguments in map(json.loads, requests):
         error, result = "", None

@@ -1,0 +1,138 @@
+"""Pairs, prompts and the turns of tools become the tokens that a chat template gives."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.post_training import OnlineSpec
+from coterie.errors import JobError
+from coterie.llm.chat_template import ChatTemplate
+from coterie.llm.escaped_text import encode
+from coterie.llm.post_training.episodes import Dialogue, Episode
+from coterie.llm.post_training.pairs import load_pairs
+from coterie.llm.post_training.prompts import Prompt, load_prompts
+from coterie.llm.post_training.user_code import UserCode
+from tests.libraries import test_responses as responses
+from tests.libraries.test_chat_examples import CHATML, byte_tokenizer, trained, write
+from tests.libraries.test_post_training import save_model
+from tests.libraries.test_responses import ASK, CALL, FORMATS, TOOLS
+
+PAIR = {"prompt": "Q", "chosen": "Good", "rejected": "Bad"}
+NUMBER = {"rewards": ["number"]}
+ONLY_ONE = "{{ raise_exception('One call at once') if loop.index > 1 else '' }}"
+
+
+def spec_of(path, **keys):
+    return LanguageModelSpec(model="base", train=path.name, validation=0, data_version=3, **keys)
+
+
+def pairs_of(folder, *records, max_length=64):
+    spec, tokenizer = spec_of(write(folder, *records), dpo={}), byte_tokenizer()
+    pairs = load_pairs(spec, folder, tokenizer, max_length, ())
+    texts = [[trained(tokenizer, each) for side in pair for each in side] for pair in pairs.train]
+    return texts, " ".join(pairs.notes)
+
+
+def prompts_of(path, template=CHATML, grpo=NUMBER):
+    tokenizer = byte_tokenizer(template)
+    prompts = load_prompts(spec_of(path, grpo=grpo, lora=2), path.parent, tokenizer, 64)
+    return [tokenizer.decode(each.tokens) for each in prompts.train], " ".join(prompts.notes)
+
+
+def test_every_pair_that_is_left_out_is_reported(tmp_path):
+    alike = {"chosen": "a" * 70, "rejected": "a" * 70 + "b"}
+    changes = [
+        {},
+        {"rejected": ""},
+        {"chosen": " "},
+        {"chosen": "Bad"},
+        {"prompt": "Q" * 70},
+        alike,
+    ]
+    texts, notes = pairs_of(tmp_path, *(PAIR | each for each in changes))
+    assert texts == [["Good<end>", "Bad<end>"]]
+    assert "Skipped 5 pairs" in notes
+    with pytest.raises(JobError, match=r"No record is left.*Skipped 1 pairs"):
+        pairs_of(tmp_path, PAIR | {"chosen": None})
+
+
+def test_texts_without_a_prompt_are_trained_from_where_they_differ(tmp_path):
+    records = [
+        {"chosen": f"It is {a}", "rejected": f"It is {b}"} for a, b in ("12", ("3", "34567"))
+    ]
+    texts, notes = pairs_of(tmp_path, *records, max_length=10)
+    assert texts == [["1<eos>", "2<eos>"], ["<eos>", "456"]]
+    assert "without the chat template: line 1, line 2" in notes
+    assert "Truncated to 10 tokens: line 2" in notes
+
+
+def test_prompts_report_what_the_model_does_not_see(tmp_path):
+    record = {"question": "Q", "passage": "P", "answer": 1}
+    path = write(tmp_path, record, record | {"question": "Q" * 64}, {"text": "T"})
+    texts, notes = prompts_of(path)
+    assert texts == ["<start>user\nQ<end>\n<start>assistant\n", "T"]
+    assert all(each in notes for each in ("Skipped 1 prompts", ": passage.", "prompt=text"))
+    assert "passage" not in prompts_of(path, grpo={"rewards": ["own.py:f"]})[1]
+    assert prompts_of(path, template=None)[0] == ["User: Q\n\nAssistant:", "T"]
+
+
+def test_the_command_trains_on_pairs_in_named_columns(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_model(tmp_path / "base")
+    write(tmp_path, *({"task": f"{n}?", "a": "Good", "b": "Bad"} for n in range(3)))
+    options = "--columns", "prompt=task,chosen=a,rejected=b", "--dry-run"
+    result = CliRunner().invoke(app, ["finetune", "base", "chats.jsonl", *options])
+    assert "Objective: DPO" in result.output
+
+
+def test_a_text_file_is_not_taken_for_one_prompt(tmp_path):
+    (path := tmp_path / "prompts.txt").write_text("What is 1 + 1?\nWhat is 2 + 2?\n")
+    with pytest.raises(JobError, match="where each prompt ends"):
+        prompts_of(path)
+
+
+def test_a_tool_without_a_description_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    (tmp_path / "bare_tool.py").write_text("def f(n): pass")
+    with pytest.raises(JobError, match="type hints"):
+        UserCode(str(tmp_path), [], ["bare_tool.py:f"]).tool_schemas()
+
+
+def after_calls(source, calls):
+    """Return the tokenizer, a dialogue, and an episode in which the model has written calls."""
+    tokenizer = responses.make_tokenizer(source)
+    template = ChatTemplate(responses.make_tokenizer(source.replace(ONLY_ONE, "")))
+    prompt, message = template.prompt([ASK], TOOLS), {"role": "assistant", "content": ""}
+    turn = template.text([ASK, message | {"tool_calls": calls}], TOOLS, False).removeprefix(prompt)
+    dialogue = Dialogue(tokenizer, {tokenizer.eos_token_id}, OnlineSpec(), 1000, TOOLS)
+    episode = Episode(Prompt("line 1", tuple(encode(tokenizer, prompt)), [ASK], {}), 0)
+    dialogue.add_turn(episode, tokens := encode(tokenizer, turn), [0.0] * len(tokens))
+    return tokenizer, dialogue, episode
+
+
+@pytest.mark.parametrize(
+    "source", [*map(responses.template, FORMATS.values()), responses.CHANNELS], ids=[*FORMATS, ""]
+)
+def test_a_result_follows_a_call_as_the_template_writes_it(source):
+    arguments = {"line": 3, "text": "CoterieResult"}
+    call = CALL | {"function": {"name": "put", "arguments": arguments}}
+    tokenizer, dialogue, episode = after_calls(source, [call])
+    assert [*episode.calls] == [("put", json.dumps(arguments))]
+    own = tokenizer.decode(episode.tokens)
+    dialogue.add_results(episode, ["Done"])
+    messages = [ASK, episode.messages[0] | {"tool_calls": [call]}, episode.messages[1]]
+    assert tokenizer.decode(episode.all_tokens) == ChatTemplate(tokenizer).prompt(messages, TOOLS)
+    assert (trained(tokenizer, episode.example()), episode.is_finished) == (own, False)
+
+
+@pytest.mark.parametrize(("check", "num_calls"), [("", 2), (ONLY_ONE, 0)])
+def test_more_calls_than_the_template_allows_end_the_response(check, num_calls):
+    *_, episode = after_calls(responses.template(check + FORMATS["tags"]), [CALL] * 2)
+    assert len(episode.calls) == num_calls
+    assert episode.is_finished == episode.is_cut_off == (num_calls == 0)
