@@ -338,7 +338,7 @@ def test_a_teacher_with_another_vocabulary_is_refused(root, threads):
     tokenizer = transformers.AutoTokenizer.from_pretrained(root / "base")
     tokenizer.add_tokens(["<new>"])
     tokenizer.save_pretrained(root / "other")
-    with pytest.raises(CoterieError, match="another vocabulary.*'<new>'"):
+    with pytest.raises(CoterieError, match=r"another vocabulary.*'<new>'"):
         train(root, {"model": "other", "distillation": DISTILLATION})
 
 

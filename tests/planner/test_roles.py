@@ -1,6 +1,5 @@
 """Who learns, generates and teaches, and which prompts each generator takes."""
 
-import itertools
 from dataclasses import replace
 
 import pytest
@@ -69,8 +68,8 @@ def test_a_shortage_names_the_remedy():
 def simulate(group_s, max_lag, learn_s=2.0, num_steps=40, num_groups=4, true_s=None):
     """Deal prompts in virtual time, and return the time of a step and the lag of each prompt."""
     version, now_s, learning_until_s, lags, work = 0, 0.0, None, {}, {}
-    for tick in itertools.count():
-        now_s = tick * 0.05
+    while True:
+        now_s += 0.05
         for name in [name for name, (end_s, *_) in work.items() if end_s <= now_s]:
             *_, keys, own = work.pop(name)
             lags |= {key: key // num_groups - own for key in keys if key not in lags}
