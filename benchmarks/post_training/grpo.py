@@ -50,7 +50,7 @@ def trl_config(job: Row) -> Any:
         per_device_train_batch_size=job["batch"] * grpo["group_size"],
         num_generations=grpo["group_size"],
         max_completion_length=grpo["max_new_tokens"],
-        temperature=grpo["temperature"],
+        temperature=1.0,
         epsilon=grpo["clip_low"],
         epsilon_high=grpo["clip_high"],
         delta=grpo["max_ratio"],
