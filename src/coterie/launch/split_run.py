@@ -100,7 +100,7 @@ class SplitLoop:
         agents, engine = self._job.agents, self._job.engine
         can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)
         can_grow = can_grow or bool(self.before_crash)
-        self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.machines)
+        self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.narrow)
         # The state's files take disk space for as long as they are open.
         self._learner, self._resumed_state = new_learner(self._resumed_state), None
         try:

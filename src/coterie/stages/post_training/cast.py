@@ -21,7 +21,7 @@ class Cast:
     """Plans again whenever the usable agents change, and logs each new set of roles."""
 
     def __init__(self, work: OnlineWork, pool: AgentPool, log: events.Log) -> None:
-        self._work, self._pool, self._log = work, pool, log
+        self.work, self._pool, self._log = work, pool, log
         self._lock = threading.Lock()  # The learner's placement plans in another thread.
         self._latest: Roles | None = None
         self._result: tuple[list[str], Roles | NotEnoughMemory] | None = None  # for these agents
@@ -34,7 +34,7 @@ class Cast:
             names = [each.name for each in machines]
             if self._result is None or self._result[0] != names:
                 try:
-                    self._latest = plan_roles(self._work, machines, self._latest)
+                    self._latest = plan_roles(self.work, machines, self._latest)
                     self._result = names, self._latest
                 except NotEnoughMemory as shortage:
                     self._result = names, shortage
@@ -67,7 +67,7 @@ class Cast:
             text = "The agents can hold all roles again."
             self._log(events.Waiting(members=[], over=True, seconds=seconds, text=text))
         if (by_agent := roles_by_agent(roles)) != self._logged:
-            self._logged, reasons = by_agent, explain_roles(self._work, roles)
+            self._logged, reasons = by_agent, explain_roles(self.work, roles)
             self._log(events.Roles(roles=by_agent, text=describe_roles(roles), reasons=reasons))
 
     def _report_shortage(self, shortage: NotEnoughMemory) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -25,15 +25,20 @@ from coterie.planner.split.deal_prompts import OpenPrompt, Outlook, Worker
 from coterie.planner.split.roles import MAX_SEQUENCES, Roles
 from coterie.runs.log import events
 from coterie.stages.concurrency import cancel
-from coterie.stages.pool import AgentPool, RemoteAgent, StageFailed
+from coterie.stages.pool import RemoteAgent, StageFailed
 from coterie.stages.post_training.cast import POLL_S, Cast
 from coterie.stages.post_training.remote_generator import SPEED_WEIGHT, RemoteGenerator
+from coterie.stages.training.feed import FeedContext
 from coterie.transport.data.calls import CallLost
 
 MAX_LOSSES, MAX_FAILURES = 10, 2  # of one prompt, which may itself be the cause
 
-Respond = Callable[[RemoteGenerator, Sequence[Episode]], Awaitable[None]]
-Provide = Callable[[RemoteAgent], Awaitable[Mapping[str, Any]]]  # returns the values for `load`
+
+class GeneratorSteps(NamedTuple):
+    """How a generator gets the model, and how it finishes some responses."""
+
+    provide: Callable[[RemoteAgent], Awaitable[Mapping[str, Any]]]  # returns the values for `load`
+    respond: Callable[[RemoteGenerator, Sequence[Episode]], Awaitable[None]]
 
 
 @dataclass(eq=False)
@@ -61,13 +66,12 @@ class Generators:
     """The generators of a run. `run` works until it is cancelled, or raises the run's error."""
 
     def __init__(
-        self, pool: AgentPool, cast: Cast, provide: Provide, respond: Respond, log: events.Log
+        self, context: FeedContext, cast: Cast, steps: GeneratorSteps, is_exact: bool
     ) -> None:
-        self._pool, self._cast, self._log = pool, cast, log
-        self._provide, self._respond = provide, respond
+        self._pool, self._log, self._cast = context.pool, context.log, cast
+        (self._provide, self._respond), self._is_exact = steps, is_exact
         self.leases: list[Lease] = []  # that are open, in the order of their use
         self.awaited: Sequence[Lease] = ()  # by the learner
-        self.group_size, self.is_exact = 1, False
         self._adapter: tuple[int, Tensor] = -1, torch.empty(0)
         self._generators: dict[RemoteAgent, RemoteGenerator] = {}
         self._keepers: dict[RemoteAgent, asyncio.Task[None]] = {}
@@ -141,7 +145,7 @@ class Generators:
                 await generator.load(await self._provide(agent))
                 self._log(events.Agent(member=agent.name, state="ready", reason="as a generator"))
             else:  # The loss corrects for the rounding, as it does for the lag.
-                is_rounded = not (agent.is_local or self.is_exact)
+                is_rounded = not (agent.is_local or self._is_exact)
                 await generator.send_adapter(version, vector.bfloat16() if is_rounded else vector)
         except CallLost:
             await asyncio.sleep(POLL_S)  # The pool is about to remove the agent.
@@ -150,7 +154,7 @@ class Generators:
 
     def _set_aside(self, generator: RemoteGenerator, failure: StageFailed) -> None:
         if generator.agent.is_local:
-            raise failure
+            raise _as_error(failure)
         generator.is_loaded, generator.version = False, -1
         self._pool.set_aside(failure)
 
@@ -191,7 +195,7 @@ class Generators:
             OpenPrompt(key, each.due, each.min_version, each in awaited, ends_in_s.get(each))
             for key, each in enumerate(self.leases)
         ]
-        most = max(1, MAX_SEQUENCES // self.group_size)
+        most = max(1, MAX_SEQUENCES // self._cast.work.group_size)
         workers = [
             Worker(g.agent.name, g.version, g.group_s, most, busy_s.get(g, 0)) for g in ready
         ]
@@ -234,9 +238,14 @@ class Generators:
             lease.num_losses += 1
             lease.num_failures += isinstance(error, StageFailed)
             if lease.num_failures >= MAX_FAILURES and isinstance(error, StageFailed):
-                raise error
+                raise _as_error(error)
             if lease.num_losses >= MAX_LOSSES:
                 raise TrainingError(
                     f"Generators were lost {MAX_LOSSES} times while they responded to "
                     f"{lease.start()[0].prompt.place}. If they run out of memory, lower --memory."
                 )
+
+
+def _as_error(failure: StageFailed) -> TrainingError:
+    remedy = " Lower --max-new-tokens or --memory, or add a machine." * failure.is_out_of_memory
+    return TrainingError(f"Generation failed on {failure}{remedy}")

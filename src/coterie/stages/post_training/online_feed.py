@@ -21,12 +21,11 @@ from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.samples import Sample
 from coterie.llm.seeds import named_seed
-from coterie.model_split import StageMachine
 from coterie.runs.log import events
 from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import RemoteAgent
 from coterie.stages.post_training.cast import POLL_S, Cast
-from coterie.stages.post_training.generators import Generators, Lease
+from coterie.stages.post_training.generators import Generators, GeneratorSteps, Lease
 from coterie.stages.post_training.online_task import OnlineTask
 from coterie.stages.post_training.remote_generator import RemoteGenerator
 from coterie.stages.training.feed import Feed, FeedContext, Interrupted
@@ -60,12 +59,10 @@ class OnlineFeed(Feed):
     def __init__(self, task: OnlineTask, context: FeedContext) -> None:
         self.task, self.context, self.evaluate_every = task, context, task.settings.evaluate_every
         self.cast = Cast(task.online_work, context.pool, context.log)
+        self.narrow = lambda machines: self.cast.plan(machines).for_learner(machines)
         self.num_steps = 0  # that the learner has taken
-        self._generators = Generators(
-            context.pool, self.cast, self._provide, self._respond, context.log
-        )
-        self._generators.group_size = task.settings.group_size
-        self._generators.is_exact = task.job.exact
+        steps = GeneratorSteps(self._provide, self._respond)
+        self._generators = Generators(context, self.cast, steps, task.job.exact)
         self._running: list[asyncio.Future[Any]] = []
         self._upcoming = deque[_Upcoming]()
         self._batches: Iterator[Sequence[int]] = iter(())
@@ -95,9 +92,6 @@ class OnlineFeed(Feed):
         if topic not in self._warned:
             self._warned.add(topic)
             self.context.log(events.RunWarning(text=text))
-
-    def machines(self, machines: Sequence[StageMachine]) -> Sequence[StageMachine]:
-        return self.cast.plan(machines).for_learner(machines)
 
     def keep_running(self, work: Awaitable[object]) -> None:
         """Do something in the background. If it fails, so does the run."""

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, cast, runtime_checkable
 
-from coterie.model_split import StageMachine
 from coterie.runs.log import events
 from coterie.stages.pool import AgentPool
 from coterie.stages.training.learner import SplitLearner
+from coterie.stages.training.placement import Narrow
 from coterie.stages.training.task import SplitTask, StoredTask
 
 
@@ -33,10 +33,7 @@ class Feed:
 
     evaluate_every = 0  # in steps; with 0, evaluations follow the epochs
     has_telling_loss = True
-
-    def machines(self, machines: Sequence[StageMachine]) -> Sequence[StageMachine]:
-        """Return the machines on which the learner may be placed. It runs in another thread."""
-        return machines
+    narrow: Narrow | None = None  # for a feed that has its own work on the agents
 
     async def prepare(self) -> None:
         """Do what is needed before the learner is loaded."""

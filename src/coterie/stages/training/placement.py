@@ -64,10 +64,11 @@ class Placement:
         work: Training,
         log: events.Log,
         expects_agents: bool = False,
-        narrow: Narrow = lambda machines: machines,
+        narrow: Narrow | None = None,
     ) -> None:
         self._pool, self._task, self._work, self._log = pool, task, work, log
-        self._expects_agents, self._narrow = expects_agents, narrow
+        self._expects_agents, self._has_other_roles = expects_agents, narrow is not None
+        self._narrow: Narrow = narrow or (lambda machines: machines)
         self.report = SplitReport(task, log)
         self.plan: SplitPlan | None = None
         self._version = 0
@@ -94,6 +95,9 @@ class Placement:
         if self._move is None and self._working <= set(usable.values()):
             if new := [name for name, agent in usable.items() if agent not in self._considered]:
                 self._move = self._pool.start(self._prepare_move(f"{', '.join(new)} joined"))
+            elif self._has_other_roles and (gone := self._considered - {*usable.values()}):
+                names = ", ".join(sorted(agent.name for agent in gone))
+                self._move = self._pool.start(self._prepare_move(f"{names} left"))
             elif routes.num_changes != self._num_route_changes:
                 self._move = self._pool.start(self._prepare_move(routes.last_change))
         return ""
