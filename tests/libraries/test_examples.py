@@ -1,15 +1,22 @@
-"""Examples with models of other libraries run on two agents."""
+"""The examples with models of other libraries run, most of them on two agents."""
 
 from __future__ import annotations
 
 import json
+import runpy
 import subprocess
+import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from coterie.llm.post_training.user_process import UserProcess
 from coterie.runs.log.audit import audit
+from tests.libraries.test_chat_examples import byte_tokenizer
+from tests.libraries.tiny_models import SIZES, transformers
+from tests.test_docs import blocks, invoke
 
 pytestmark = pytest.mark.processes
 
@@ -128,6 +135,38 @@ def test_a_loop_runs_on_two_agents_and_learns_each_sample_once(desk: Any, name: 
     out = output(desk.start("run", *words, "--json", EXAMPLES / f"{name}.py", "--epochs", 2))
     assert json.loads(out.splitlines()[-1])["epochs"] == 2
     assert audit(desk.events()).is_exact
+
+
+@pytest.mark.parametrize("option", ["--dry-run", pytest.param("--steps 1", marks=pytest.mark.long)])
+def test_the_commands_of_the_calculator(tmp_path: Path, monkeypatch: Any, option: str) -> None:
+    tokenizer = byte_tokenizer()
+    tokenizer.add_special_tokens({"eos_token": "<|im_end|>"})
+    tokenizer.save_pretrained(tmp_path / "tiny")
+    sizes = {"vocab_size": len(tokenizer), "max_position_embeddings": 1024}
+    config = transformers.LlamaConfig(**SIZES | sizes, eos_token_id=tokenizer.eos_token_id)
+    transformers.LlamaForCausalLM(config).save_pretrained(tmp_path / "tiny")
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(EXAMPLES / "24_calculator")
+    prepare, imitate, reinforce = blocks(EXAMPLES / "24_calculator/README.md", "sh")[0].splitlines()
+    monkeypatch.setattr(sys, "argv", [*prepare.split()[1:], "--model", "tiny"])
+    runpy.run_path(sys.argv[0], run_name="__main__")
+    invoke(f"{imitate} {option}")
+    if option == "--dry-run":  # It leaves no run to start from.
+        reinforce = reinforce.replace("finetune calls", "finetune tool-model")
+    assert "Objective: GRPO" in invoke(f"{reinforce} {option}")
+
+
+def test_the_calculator_rewards_only_the_right_call() -> None:
+    tool, reward = (f"calculator.py:{name}" for name in ("calculate", "right_call"))
+    code = UserProcess(str(EXAMPLES / "24_calculator"), [reward], [tool])
+    with closing(code):
+        calls = [("calculate", json.dumps({"a": 6, "operator": o, "b": 7})) for o in "*+^"]
+        results = [result for result, _ in code.call("call_tools", calls)]
+        common = {"place": "", "prompt": [], "text": "", "tokens": [], "columns": {"answer": "42"}}
+        responses = [common | {"completion": [{"role": "tool", "content": r}]} for r in results]
+        assert code.call("rewards", responses, 0) == [0.5, 0, 0]
+    assert "There is no operator ^" in results[2]
 
 
 def test_a_loop_with_keras_and_its_callbacks(desk: Any) -> None:

@@ -91,6 +91,16 @@ def test_fine_tuning(reader, language_model):
     finish(run)
 
 
+def test_rewards(reader, language_model):
+    reader.run("python")
+    assert re.search(r"sample +What is \d+ \+ \d+\? →", reader.run("coterie finetune", "--steps 1"))
+    reader.run("coterie chat")
+    assert "agent-0 learns; agent-0 generates" in reader.run("coterie explain")
+    run = reader.start("coterie train")
+    finish(reader.join(run))
+    assert re.search(r"roles .*laptop", finish(run))
+
+
 def test_tables(reader):
     rows = [
         f"{age},{job},{'high' if age > 45 else 'low'}"
