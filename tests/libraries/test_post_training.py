@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 from typer.testing import CliRunner
 
-import coterie
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError, JobError
@@ -238,7 +237,9 @@ def test_exact_grpo_is_the_same_on_one_agent_and_on_several_that_are_lost(root, 
     assert [each["steps"] for each in events_of(result, "scores")] == [0, NUM_STEPS]
     explained = CliRunner().invoke(app, ["explain", str(result.folder)]).output
     assert "agent-0 learns; agent-0 generates" in explained
-    assert len(coterie.generate(result, "1?", max_tokens=3)) > 0
+    assert "before      reward" in CliRunner().invoke(app, ["logs", str(result.folder)]).output
+    predicted = CliRunner().invoke(app, ["predict", str(result.folder), "--use", "max_tokens=3"])
+    assert predicted.exit_code == 0, predicted.output
 
     expected = tokens_of(threads.steps)
     threads.counts.clear()

@@ -51,6 +51,11 @@ def is_split(job: Job, checkpoint_folder: Path | None = None) -> bool:
         raise JobError(unsupported(problems[0]))
     _check_task(job, spec)
     if job.share_data is False and (job.agents.remote or not _has_agents_here(job)):
+        if isinstance(spec, LanguageModelSpec) and spec.objective:
+            raise JobError(
+                "In DPO, GRPO and distillation, agents receive their samples from this machine, "
+                "but `share_data` is off. Pass --share-data, or train on this machine alone."
+            )
         raise JobError(
             "The agents of a split model receive their batches from this machine, but `share_data` "
             "is off. Pass --share-data, or train a model that needs no split."

@@ -17,10 +17,13 @@ from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
 from coterie.errors import JobError
+from coterie.llm.chat_examples import Example
 from coterie.llm.chat_template import Tools, end_token_ids
 from coterie.llm.chat_tokens import naming_place
+from coterie.llm.escaped_text import encode
 from coterie.llm.model import load_base_tokenizer
 from coterie.llm.post_training.built_in_rewards import check_answer, check_separators
+from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.pairs import Pairs, load_pairs
 from coterie.llm.post_training.prompts import Prompt, Prompts, load_prompts
 from coterie.runs.signature import Signature
@@ -72,6 +75,17 @@ class PostTrainingData:
         """What commands need to know to use the trained model."""
         is_chat, options = bool(self.tokenizer.chat_template), dict(self.records.template_options)
         return Signature(inputs=TOKEN_INPUTS, is_chat=is_chat, template_options=options)
+
+    def held_out_examples(self, num: int) -> list[Example]:
+        """Return the first held-out prompts, each with its chosen response or its answer."""
+        if isinstance(self.records, Pairs):
+            return [pair.chosen[0] for pair in self.records.validation[:num]]
+        examples = []
+        for prompt in self.records.validation[:num]:
+            answer = encode(self.tokenizer, "" if prompt.answer is None else str(prompt.answer))
+            tokens = answer or [min(self.end_tokens, default=0)]
+            examples.append(Episode(prompt, None, tokens, [True] * len(tokens)).example())
+        return examples
 
     def check_tokens(self, num_embeddings: int) -> None:
         """Raise JobError if the data contains a token that the model has no embedding for."""

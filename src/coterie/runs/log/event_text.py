@@ -21,7 +21,7 @@ from coterie.runs.log.plan_text import (
     strategy_name,
     with_strategy_names,
 )
-from coterie.runs.log.shown_metrics import shown_name, shown_value
+from coterie.runs.log.shown_metrics import shown_metrics, shown_name, shown_value
 
 Event = Mapping[str, Any]
 EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run.
@@ -321,6 +321,12 @@ def _format_outcome(event: Event) -> str:
     return text
 
 
+def _format_first_scores(event: Event) -> str:
+    """Describe an evaluation before the first step. `progress` events show the later ones."""
+    metrics = shown_metrics(metrics_of(event)) if number_of(event, "steps") == 0 else {}
+    return ", ".join(f"{name} {format_number(value)}" for name, value in metrics.items())
+
+
 def _format_sample(event: Event) -> str:
     prompt, response = (" ".join(text_of(event, key).split()) for key in ("prompt", "response"))
     reward = number_of(event, "reward")
@@ -355,6 +361,7 @@ _LABELS: Mapping[str, str] = {
     "reach": "network",
     "rehomed": "moved",
     "said": "output",
+    "scores": "before",
     "term": "group",
     "window": "baseline",
 }
@@ -381,6 +388,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "checkpoint": _format_checkpoint,
     "best": describe_best,
     "sample": _format_sample,
+    "scores": _format_first_scores,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     "trust": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
     # Only the keys of `me.agree` have no spaces. Coterie itself agrees on values too often to show.

@@ -48,6 +48,7 @@ from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.datasets.data_signature import datasets_of, name_inputs
 from coterie.tasks.datasets.samples import MapStyle, gather
 from coterie.tasks.huggingface import LABELS
+from coterie.tasks.post_training import PostTrainingData
 
 BATCH_SIZE = 256
 IMAGE_BATCH_SIZE = 32  # the activations of one image can take tens of megabytes
@@ -204,7 +205,7 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
         "samples."
     )
     if isinstance(source.spec, LanguageModelSpec):
-        if not isinstance(model, LanguageModel):
+        if not isinstance(model, LanguageModel) or getattr(source.spec.online, "tools", None):
             raise no_samples
         yield from _respond_to_validation(model, source.spec, source.root)
         return
@@ -237,8 +238,11 @@ def _respond_to_validation(
     model: LanguageModel, spec: LanguageModelSpec, root: str
 ) -> Iterator[Prediction]:
     """Yield the responses to the first prompts that the run has held out, with their targets."""
-    task: Any = from_spec(model.name, spec, root)
-    examples = task.examples.validation[:NUM_SHOWN]
+    if spec.objective:
+        examples = PostTrainingData.load(spec, root).held_out_examples(NUM_SHOWN)
+    else:
+        task: Any = from_spec(model.name, spec, root)
+        examples = task.examples.validation[:NUM_SHOWN]
     requests, targets = [], []
     for example in examples:
         tokens, is_trained = example["input_ids"].tolist(), (example["labels"] >= 0).tolist()
