@@ -45,3 +45,16 @@ def test_an_export_does_not_inherit_the_template_of_the_one_that_it_replaces():
 
 def test_merging_does_not_overwrite_the_base_model():
     assert export("adapter", "--merge", "--out", "base").exit_code != 0
+
+
+def test_an_adapter_keeps_the_special_tokens_that_only_the_type_of_its_base_implies():
+    config = transformers.GPT2Config(vocab_size=4, n_embd=8, n_layer=1, n_head=1, eos_token_id=3)
+    transformers.GPT2LMHeadModel(config).save_pretrained("gpt2")
+    vocabulary = {"a": 0, "b": 1, "ab": 2, "<|endoftext|>": 3}
+    transformers.GPT2Tokenizer(vocab=vocabulary, merges=[("a", "b")]).save_pretrained("gpt2")
+    Path("gpt2/tokenizer_config.json").write_text('{"model_max_length": 1024}')  # as on the Hub
+    base = transformers.AutoModelForCausalLM.from_pretrained("gpt2")
+    with_adapter(base, LoraSpec(rank=2)).save_pretrained("tuned")
+    assert export("tuned", "--out", "out").exit_code == 0
+    tokenizer = transformers.AutoTokenizer.from_pretrained("out")
+    assert tokenizer.bos_token == tokenizer.eos_token == "<|endoftext|>"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -150,7 +151,15 @@ def copy_tokenizer_files(name: str, revision: str | None, folder: Path) -> None:
 
     The converter of llama.cpp uses transformers 4, which cannot read those that version 5 writes.
     """
+    settings = folder / "tokenizer_config.json"
+    saved_class = json.loads(settings.read_bytes()).get("tokenizer_class")
     for file in TOKENIZER_FILES:
         original = Path(name, file) if Path(name).is_dir() else cached_file(name, revision, file)
         if original is not None and original.is_file():
             shutil.copyfile(original, folder / file)
+    copied = json.loads(settings.read_bytes())
+    # An adapter has no config.json that would imply the class, and with it the special tokens.
+    is_known = (folder / CONFIG_FILE).is_file() or saved_class == "TokenizersBackend"
+    if not is_known and not copied.get("tokenizer_class"):
+        text = json.dumps({**copied, "tokenizer_class": saved_class}, indent=2)
+        settings.write_text(text + "\n", encoding="utf-8")
