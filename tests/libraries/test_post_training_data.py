@@ -136,3 +136,54 @@ def test_more_calls_than_the_template_allows_end_the_response(check, num_calls):
     *_, episode = after_calls(responses.template(check + FORMATS["tags"]), [CALL] * 2)
     assert len(episode.calls) == num_calls
     assert episode.is_finished == episode.is_cut_off == (num_calls == 0)
+
+
+def test_rewards_get_the_numeric_columns_of_a_table_as_numbers(tmp_path):
+    rows = ["prompt,answer,limit,weight,code,other", "A,1.50,3,1,007,1", "B,2,,-2.5e1,12,nan"]
+    (path := tmp_path / "sheet.csv").write_text("\n".join(rows))
+    spec = spec_of(path, grpo={"rewards": ["exact", "own.py:f"]}, lora=2)
+    first, second = load_prompts(spec, tmp_path, byte_tokenizer(), 64).train
+    assert repr([*first.columns.values()]) == "['A', 1.5, 3, 1.0, '007', '1']"
+    assert repr([*second.columns.values()]) == "['B', 2.0, None, -25.0, '12', 'nan']"
+    assert first.answer == "1.50"
+    spec = spec_of(write(tmp_path, {"prompt": "A", "answer": "2"}), grpo=NUMBER, lora=2)
+    assert load_prompts(spec, tmp_path, byte_tokenizer(), 64).train[0].columns["answer"] == "2"
+
+
+@pytest.fixture
+def dry_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_model(tmp_path / "base")
+
+    def run(record, *options):
+        write(tmp_path, record)
+        return CliRunner().invoke(app, ["finetune", "base", "chats.jsonl", *options, "--dry-run"])
+
+    return run
+
+
+def test_a_dry_run_loads_the_rewards_and_tools(dry_run, tmp_path):
+    (tmp_path / "own.py").write_text("def score(completions): pass")
+    for option, problem in ("--reward=own.py:scor", "score"), ("--tool=own.py:score", "type hints"):
+        result = dry_run({"prompt": "Q"}, "--reward=regex:a", option)
+        assert (result.exit_code, problem in result.output) == (2, True)
+    assert not [*tmp_path.glob("*.yaml")]
+    assert dry_run({"prompt": "Q"}, "--reward=own.py:score").exit_code == 0
+
+
+def test_a_dry_run_shows_both_responses_of_a_pair(dry_run):
+    chosen, _, rejected = dry_run(PAIR).output.partition("rejected response")
+    assert "Good" in chosen
+    assert "Bad" in rejected
+
+
+def test_prompts_without_an_objective_lead_to_the_missing_option(dry_run):
+    assert "--reward or --teacher" in dry_run({"prompt": "Q"}).output
+
+
+def test_exact_warns_of_answers_that_are_worked_solutions(dry_run):
+    for answer in "3 + 4 = 7\n#### 7", r"We get $\boxed{7}$.":
+        record = {"question": "Q", "answer": answer}
+        assert "worked solution" in dry_run(record, "--reward=exact").output
+        assert "worked solution" not in dry_run(record, "--reward=number").output
+    assert "worked solution" not in dry_run(record | {"answer": "7"}, "--reward=exact").output

@@ -77,7 +77,9 @@ class FinetuningJob:
     notes: tuple[str, ...]
     sample: Sample | None  # unless the run itself shows responses, or has no single one to expect
     tokenizer: Any
+    spec: LanguageModelSpec  # with the overrides
     example: list[Part]  # the first training example
+    rejected: Sequence[Part] = ()  # its other side, if it is a pair
 
 
 def names_in_job(source: DataSource) -> str | list[str]:
@@ -141,7 +143,8 @@ def _finetuning_job(
         task = {**task, "template_options": dict(options)} if options else task
         values = _complete_values(name, task, lr, overrides, checked.num_train)
         lines = [*checked.description, describe_trained(spec, job.root)]
-        return FinetuningJob(values, lines, checked.notes, None, tokenizer, checked.example)
+        shown = checked.example, checked.rejected
+        return FinetuningJob(values, lines, checked.notes, None, tokenizer, spec, *shown)
     data = load_job_examples(spec, job.root, tokenizer, max_length)
     if options := (spec if resumed else data).template_options:
         task = {**task, "template_options": dict(options)}
@@ -154,7 +157,7 @@ def _finetuning_job(
         )
     sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
     example = example_parts(tokenizer, data.train[0])
-    return FinetuningJob(values, description, data.notes, sample, tokenizer, example)
+    return FinetuningJob(values, description, data.notes, sample, tokenizer, spec, example)
 
 
 def _complete_values(

@@ -346,9 +346,10 @@ def _take_chat(place: str, fields: dict[str, Any], options: ChatOptions) -> Chat
     """Build a chat whose messages are not yet checked, and remove the fields that it uses."""
     names = set(fields)
     if not any(names.issuperset(form) for form in FORMS):
+        hint = " To train on prompts alone, pass --reward or --teacher."
         raise JobError(
             f"The record has the fields {', '.join(fields) or 'of no known form':.200}, but needs "
-            f"{KNOWN_FORMS}. {NAME_COLUMNS}"
+            f"{KNOWN_FORMS}. {NAME_COLUMNS}{hint if names & {*PROMPTS, 'problem'} else ''}"
         )
     if conversation := take(fields, CONVERSATIONS)[1]:
         messages = parse_messages(from_json(conversation, "The conversation"))

@@ -303,11 +303,15 @@ def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput
         heading = (
             "This is the first prompt, without any tools. Only responses to it are trained on."
         )
+    result = {"job": str(path), "warnings": prepared.notes, "example": prepared.example}
+    lines = example_lines(prepared.example)
+    if prepared.rejected:
+        heading = "This is the first pair. DPO makes the lines marked TRAINED more likely."
+        lines += ["", "It makes those of the rejected response less likely."]
+        lines += example_lines(prepared.rejected)
+        result["rejected"] = prepared.rejected
     warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
-    write_output(
-        {"job": str(path), "warnings": prepared.notes, "example": prepared.example},
-        ["", heading, *example_lines(prepared.example), *([""] if warnings else []), *warnings],
-    )
+    write_output(result, ["", heading, *lines, *([""] if warnings else []), *warnings])
 
 
 def write_job(
@@ -322,6 +326,7 @@ def write_job(
     from coterie.data.sources import DataSource
     from coterie.launch.earlier_run import find_earlier_run, merged_model
     from coterie.launch.finetune import finetuning_job, names_in_job
+    from coterie.launch.post_training_job import check_functions
 
     source = DataSource.of(data)
     task, overrides = options.task(model, names_in_job(source)), options.overrides()
@@ -344,6 +349,8 @@ def write_job(
         task["validation"] = names_in_job(held_out)
     name = job_name(Path(f"{source.stem}.yaml"))
     prepared = finetuning_job(name, task, overrides, partial(_resumed_task, options, runs))
+    if options.dry_run:  # A run loads them as it starts, and they may be slow to import.
+        check_functions(prepared.spec, Path.cwd())
     path = write_numbered_job(prepared.values, overrides)
     advice = f"To change it, edit the file and run: coterie train {path}"
     write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])

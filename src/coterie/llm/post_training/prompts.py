@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,6 +22,11 @@ from coterie.llm.post_training.records import RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.template_options import bind_options, check_options
 
+TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx")
+# Codes such as 007, and those too long for 64 bits, stay texts.
+_INTEGER = re.compile(r"-?(0|[1-9][0-9]{0,17})")
+_DECIMAL = re.compile(rf"{_INTEGER.pattern}(\.[0-9]+)?([eE][-+]?[0-9]{{1,2}})?")
+
 
 @dataclass(frozen=True)
 class Prompt:
@@ -29,7 +35,7 @@ class Prompt:
     place: str  # with the name of its file
     tokens: tuple[int, ...]
     written: Any  # a text or a list of messages, as in the record
-    columns: Mapping[str, Any]
+    columns: dict[str, Any]
     answer: Any = None  # for the built-in rewards
     answer_field: str = ""
 
@@ -62,13 +68,17 @@ def load_prompts(
     bind_options(tokenizer, spec.template_options)
     reader = RecordReader[list[Prompt]](spec, root, prompt_headers(options))
     parse = _Parser(ChatTemplate(tokenizer, {}, spec.template_date), options, tools)
+    rows: list[dict[str, Any]] = []
 
     def read(files: str | list[str] | None, is_training: bool) -> Iterator[Prompt]:
         for file, records in reader.read(files, parse, is_training) if files else ():
             _check_document(file, records)
-            yield from _fitting(reader, file, [p for each in records for p in each], max_length)
+            prompts = _fitting(reader, file, [p for each in records for p in each], max_length)
+            rows.extend(each.columns for each in prompts if file.suffix in TABLE_SUFFIXES)
+            yield from prompts
 
     parts = [*read(spec.train, True)], [*read(reader.validation_files, False)]
+    _convert_numbers(rows)
     if not spec.grpo or all(map(is_built_in, spec.grpo.rewards)):
         reader.notes += note_fields("These fields are not used for training", parse.unused)
     if parse.has_texts and tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
@@ -78,6 +88,17 @@ def load_prompts(
         )
     train, validation = reader.split(*parts, key=lambda prompt: prompt.tokens)
     return Prompts(train, validation, reader.notes, spec.template_options)
+
+
+def _convert_numbers(rows: Sequence[dict[str, Any]]) -> None:
+    """Convert the numeric columns of tables in place, because TRL's rewards expect numbers."""
+    for name in {name for row in rows for name in row}:
+        cells = [(row, row[name].strip()) for row in rows if name in row]
+        filled = [cell for _, cell in cells if cell]
+        if filled and all(map(_DECIMAL.fullmatch, filled)):
+            kind = int if all(map(_INTEGER.fullmatch, filled)) else float
+            for row, cell in cells:
+                row[name] = kind(cell) if cell else None
 
 
 def _check_document(file: DataFile, records: Sequence[Sequence[Prompt]]) -> None:
@@ -115,7 +136,9 @@ class _Parser:
             self.unused.update(dict.fromkeys(each.unused))
             self.has_texts |= not each.chat.messages
             tokens, written = self._tokens(each.chat), self._written(each)
-            prompts.append(Prompt(place, tokens, written, columns, each.answer, each.answer_field))
+            prompts.append(
+                Prompt(place, tokens, written, {**columns}, each.answer, each.answer_field)
+            )
         return prompts
 
     def _written(self, question: Question) -> Any:
