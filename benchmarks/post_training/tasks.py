@@ -136,6 +136,7 @@ def add_race_options(parser: argparse.ArgumentParser, tasks: Sequence[str]) -> N
     """Add the options of a benchmark that measures the time to an accuracy."""
     add_job_options(parser)
     parser.add_argument("--steps", type=int, default=60, help="the most steps of a run")
+    parser.add_argument("--min-steps", type=int, default=0, help="even if the gain is reached")
     parser.add_argument("--held-out", type=int, default=NUM_HELD_OUT, help="the number of prompts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=tasks)
     parser.add_argument("--gain", type=float, default=0.3, help="in accuracy, which ends a run")
@@ -156,7 +157,7 @@ class Race:
     """The held-out accuracy of a run, on a clock that stops during evaluations."""
 
     def __init__(self, args: argparse.Namespace) -> None:
-        self.gain, self.limit_s = args.gain, 60 * args.minutes
+        self.gain, self.limit_s, self.min_steps = args.gain, 60 * args.minutes, args.min_steps
         self.steps: list[int] = []
         self.times_s: list[float] = []
         self.accuracies: list[float] = []
@@ -171,7 +172,8 @@ class Race:
         self.times_s.append(time_s)
         self.accuracies.append(accuracy)
         progress(f"step {num_steps}: {accuracy:.0%} after {time_s:.0f} s")
-        return self._at_target(self.times_s) is not None or time_s >= self.limit_s
+        has_reached = self._at_target(self.times_s) is not None and num_steps >= self.min_steps
+        return has_reached or time_s >= self.limit_s
 
     def figures(self) -> dict[str, Any]:
         return {
