@@ -58,6 +58,9 @@ def turns(prompts, completions):
     assert prompts[0][0]["role"] == "user"
     return [len(each) for each in completions]
 
+def falling(completions, trainer_state, **kwargs):
+    return [-trainer_state.global_step] * len(completions)
+
 def double(number: int) -> str:
     '''Double a number.
 
@@ -285,6 +288,13 @@ def test_equal_rewards_and_cut_responses_are_reported_before_the_first_step(root
     assert "All responses of step 1 were cut off" in cut
     assert "In step 1, all responses to each prompt had the same reward" in equal
     assert (result.exit_code, threads.counts["loss"]) == (0, 0)
+
+
+@pytest.mark.parametrize(("reward", "is_worse"), [("falling", True), ("same", False)])
+def test_a_run_that_only_harms_the_model_says_so(root, threads, reward, is_worse):
+    task = {"grpo": GRPO | {"rewards": [f"rewards.py:{reward}"]}, "validation": 0.3}
+    warnings = events_of(train(root, task, until={"steps": 1}), "warning")
+    assert any("base model has a better `reward`" in each["text"] for each in warnings) == is_worse
 
 
 def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkeypatch):

@@ -11,11 +11,13 @@ from itertools import chain, starmap
 from pathlib import Path
 from typing import Any
 
+from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.errors import CheckpointError, NonFiniteError
 from coterie.launch.split_restart import BeforeCrash
 from coterie.llm.post_training.user_process import RewardError
 from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import BestScore, worse_than_base_warning
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.epoch_record import EpochRecord
@@ -69,6 +71,7 @@ class SplitLoop:
         self._skipped_warning = ""  # why a newer checkpoint was skipped
         self._resumed_state = self._restore(resume) if resume else None
         self._snapshot_error = ""
+        self._scores: list[BestScore] = []
         self._remaining_s = math.inf
         self.has_begun = self.has_ended = False
 
@@ -133,6 +136,8 @@ class SplitLoop:
             await self._learner.abandon_snapshot()
         if not (self._record.is_evaluated or self._run.is_interrupted):
             await self._evaluate()
+        if text := worse_than_base_warning(self._scores):
+            self._run.warn(text)
 
     def _later_batches(self) -> Iterator[Sequence[int]]:
         """Return the indices of all further steps, whatever limit ends the run."""
@@ -192,6 +197,9 @@ class SplitLoop:
         record, began_s = self._record, time.monotonic()
         metrics = await self._feed.evaluate(self._learner)
         self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
+        assert self._job.task is not None
+        metric = best_metric_of(self._job.best, self._job.task.scores)
+        self._scores.append(BestScore.of(metrics, metric, record.num_steps, record.epochs_done))
         if state is None or (self._feed.evaluate_every and not record.num_steps):
             return  # The base model is only the baseline, even if later weights score the same.
         if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):

@@ -150,6 +150,7 @@ def test_rewards_are_summed_without_those_that_are_none(rewards_of):
         ("pass", "returned None for 2 completions"),
         ("sys.exit(0)", "raised SystemExit"),
         ("return kwargs['answer']", "raised KeyError: 'answer'"),
+        ("return kwargs['completions'][0][0]['content']", "The completions are texts"),
         ("return (", "SyntaxError"),
     ],
 )

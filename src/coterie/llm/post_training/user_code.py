@@ -107,8 +107,10 @@ class UserCode:
                 return [float(function(each["text"], each["answer"])) for each in responses]
             values = _awaited(function(**_accepted(function, _arguments(responses, num_steps))))
         except (Exception, SystemExit) as error:
+            has_texts = isinstance(error, TypeError) and isinstance(responses[0]["completion"], str)
+            hint = "The completions are texts, because the prompts are not chats. " * has_texts
             raise JobError(
-                f"The reward {name} raised {quoted(error).rstrip('.')}. {RESUME}\n"
+                f"The reward {name} raised {quoted(error).rstrip('.')}. {hint}{RESUME}\n"
                 f"{describe_error(error)}"
             ) from None
         values = values.tolist() if hasattr(values, "tolist") else values

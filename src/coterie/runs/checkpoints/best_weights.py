@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -67,6 +67,19 @@ class BestScore:
     def to_metadata(self) -> dict[str, str]:
         """Return the score as safetensors metadata."""
         return {_SCORE_KEY: json.dumps(asdict(self))}
+
+
+def worse_than_base_warning(scores: Sequence[BestScore]) -> str:
+    """Return a warning if the score before the first step beats all later ones, or ""."""
+    if len(scores) < 2 or scores[0].num_steps:
+        return ""
+    base, *trained = scores
+    if not all(base.beats(each.value) for each in trained):
+        return ""
+    return (
+        f"The base model has a better `{base.metric}` ({base.value:.4g}) than the trained model "
+        "had in any evaluation. Keep the base model, or train again with a lower learning rate."
+    )
 
 
 def best_file(task: str = "") -> str:
