@@ -84,6 +84,8 @@ def test_a_row_has_the_same_product_beside_any_others(bits, width, has_offsets):
     (layer,) = packed(matrix)
     assert {each.name for each in packed_matrix.packed_kernels([layer])} == {"int8"}
     alone = layer(rows[:1])
+    assert torch.cat([layer(each) for each in rows.split(3)]).equal(layer(rows))
+    assert layer(rows[:3]).equal(layer(rows[:4])[:3])
     assert product.is_close(layer(rows), rows @ matrix.dense().T, 0.02)
     rows[1:] *= 1e6
     rows[2, 5] = torch.nan

@@ -45,7 +45,8 @@ def chats_of(data):
 
 def test_every_option_of_the_command_is_an_argument():
     flags = {each.name for each in dataclasses.fields(FinetuneOptions)}
-    assert flags - Options.__optional_keys__ == {
+    assert "reward" in Options.__optional_keys__  # It takes one reward or several.
+    assert flags - Options.__optional_keys__ - {"rewards"} == {
         "dry_run",
         "changed_keys",
         "resume_from",

@@ -136,8 +136,8 @@ async def training_agent(source, link):
 
 
 async def training_stage(source, link):
-    task = SimpleNamespace(_source=base_source(source))
-    await SplitLanguageModel.provide(task, link.agent(), model_size(task._source, None).whole)
+    task = SimpleNamespace(source=base_source(source))
+    await SplitLanguageModel.provide(task, link.agent(), model_size(task.source, None).whole)
     check_cached_tensors(source)
 
 

@@ -1,7 +1,7 @@
 """Runs the quantized block of Llama and its relatives in ONNX Runtime, attention included.
 
-Rounding activations to 8 bits magnifies a difference in the last bit of a float. Single tokens are
-therefore padded, so that they pass through the same kernels as those of a larger batch.
+Rounding activations to 8 bits magnifies a difference in the last bit of a float. An odd number of
+tokens is therefore padded, so that each token passes through the same kernels in any batch.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class IntegerBlock:
             buffers = batch.shared[key] = self._buffers(batch, hidden_BTH.shape[2])
             buffers.set_positions(batch.num_cached(self.layer), *options["position_embeddings"])
         if hidden_BTH is not buffers.result:
-            buffers.hidden.copy_(hidden_BTH)
+            buffers.result.copy_(hidden_BTH)
+            buffers.hidden[:, -1] = hidden_BTH[:, -1]
         # Binding costs a tenth of a small model's step, so it is repeated only if a cache moves.
         row, caches = batch.caches(self.layer)
         places = [(each.data_ptr(), each.shape) for each in caches]
@@ -114,14 +115,15 @@ class _Buffers:
     def __init__(
         self, sizes: Sequence[int], min_rows: int, widths: Sequence[int], head_size: int
     ) -> None:
-        num_rows = max(sum(sizes), min_rows)
-        self.hidden, self.projected, self.attended = (torch.empty(1, num_rows, w) for w in widths)
+        num_rows = sum(sizes) + sum(sizes) % min_rows
+        self.hidden, self.projected, self.attended = (torch.zeros(1, num_rows, w) for w in widths)
         self.result = self.hidden[:, : sum(sizes)]
         self.bound: dict[IntegerBlock, tuple[object, list[Run]]] = {}
         self.chunks: list[tuple[slice, dict[str, Tensor]]] = []
         for end, size in zip(itertools.accumulate(sizes), sizes, strict=True):
             rows = torch.arange(max(size, MIN_QUERIES)).clamp_(max=size - 1)
-            inputs = {"rows": rows, "kept": rows[: num_rows if len(sizes) == 1 else size]}
+            kept = torch.arange(num_rows if len(sizes) == 1 else size).clamp_(max=size - 1)
+            inputs = {"rows": rows, "kept": kept}
             inputs["cos"], inputs["sin"] = torch.empty(2, 1, len(rows), head_size // 2)
             inputs["last"], inputs["length"] = torch.empty(2, 1, dtype=torch.int32)
             self.chunks.append((slice(end - size, end), inputs))

@@ -47,8 +47,8 @@ class PackedMatrix:
     def multiply(self, rows_TI: Tensor) -> Tensor:
         """Return the product with the matrix's transpose. No row affects another."""
         rows_1TI, num_rows = rows_TI.float().numpy()[None], len(rows_TI)
-        if num_rows < self.kernel.min_rows:
-            rows_1TI = rows_1TI.repeat(self.kernel.min_rows, 1)
+        if num_rows % self.kernel.min_rows:
+            rows_1TI = rows_1TI[:, [*range(num_rows), -1]]
         products = [
             session.run(output, {"rows": rows_1TI, "number": number})
             for session, output, number in self.parts

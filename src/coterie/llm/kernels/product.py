@@ -32,7 +32,7 @@ class Kernel(NamedTuple):
     """A kernel. That named int8 rounds each block of an input row with a scale of its own."""
 
     name: str
-    min_rows: int = 1  # With fewer, it sums in another order than in a larger batch.
+    min_rows: int = 1  # If 2, a single row sums in another order, and on some CPUs an odd last one.
 
 
 def kernel_for(matrix: IntegerMatrix) -> Kernel | None:
