@@ -11,7 +11,7 @@ from coterie.runs.log.event_text import format_duration
 
 
 def roles_by_agent(roles: Roles) -> dict[str, list[str]]:
-    """Return what each agent does."""
+    """Return the roles of each agent, by its name."""
     learners, teachers = roles.places
     groups = {"learns": learners, "generates": roles.generators.keys(), "teaches": teachers}
     names = sorted({*learners, *teachers, *roles.generators, *roles.unused})

@@ -253,7 +253,7 @@ def _with_generators(
 
 
 def _step_s(work: OnlineWork, roles: Roles) -> float:
-    """Predict a step. With a lag, each generator fills the time that its other roles leave."""
+    """Predict a step's duration. With a lag, agents generate whenever they have no other work."""
     rates = {name: 1 / each.group_s for name, each in roles.generators.items()}
     adapter_s = roles.generators[roles.primary].adapter_s
     if not work.max_lag:
