@@ -297,6 +297,13 @@ def test_a_run_that_only_harms_the_model_says_so(root, threads, reward, is_worse
     assert any("base model has a better `reward`" in each["text"] for each in warnings) == is_worse
 
 
+def test_a_resumed_run_is_still_compared_with_the_base_model(root, threads):
+    task = {"grpo": GRPO | {"rewards": ["rewards.py:falling"]}, "validation": 0.3}
+    first = train(root, task, until={"steps": 1})
+    warnings = events_of(train(root, task, first.folder, until={"steps": 2}), "warning")
+    assert sum("base model has a better `reward`" in each["text"] for each in warnings) == 2
+
+
 def test_a_generator_that_misses_the_adapter_stops_the_run(root, threads, monkeypatch):
     read = FastLinear.read_adapter
     monkeypatch.setattr(FastLinear, "read_adapter", lambda own: hasattr(own, "_up_RO") or read(own))

@@ -44,7 +44,7 @@ class OnlineSpec(ObjectiveSpec):
     tools: list[Name] = Field(default_factory=list)
     """The Python functions that the model may call, such as `tools.py:search`."""
     max_turns: Count = 4
-    """The number of times that the model may speak in one response with tools."""
+    """The maximum number of turns that the model takes in one response with tools."""
 
 
 class GrpoSpec(OnlineSpec):

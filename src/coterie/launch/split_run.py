@@ -26,7 +26,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents
-from coterie.runs.log.event_text import numbers_of
+from coterie.runs.log.event_text import metrics_of, numbers_of
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.stages.pool import AgentPool
 from coterie.stages.training.feed import Feed, FeedContext, Interrupted, feed_of
@@ -71,7 +71,6 @@ class SplitLoop:
         self._skipped_warning = ""  # why a newer checkpoint was skipped
         self._resumed_state = self._restore(resume) if resume else None
         self._snapshot_error = ""
-        self._scores: list[BestScore] = []
         self._remaining_s = math.inf
         self.has_begun = self.has_ended = False
 
@@ -136,8 +135,18 @@ class SplitLoop:
             await self._learner.abandon_snapshot()
         if not (self._record.is_evaluated or self._run.is_interrupted):
             await self._evaluate()
-        if text := worse_than_base_warning(self._scores):
+        if self._feed.evaluate_every and (text := worse_than_base_warning(self._all_scores())):
             self._run.warn(text)
+
+    def _all_scores(self) -> list[BestScore]:
+        """Read the scores from the log, which also has those from before a resume."""
+        assert self._job.task is not None
+        metric = best_metric_of(self._job.best, self._job.task.scores)
+        return [
+            BestScore.of(metrics_of(each), metric, each["steps"], each["epochs"])
+            for each in self._logged_events()
+            if each["kind"] == "scores"
+        ]
 
     def _later_batches(self) -> Iterator[Sequence[int]]:
         """Return the indices of all further steps, whatever limit ends the run."""
@@ -197,9 +206,6 @@ class SplitLoop:
         record, began_s = self._record, time.monotonic()
         metrics = await self._feed.evaluate(self._learner)
         self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
-        assert self._job.task is not None
-        metric = best_metric_of(self._job.best, self._job.task.scores)
-        self._scores.append(BestScore.of(metrics, metric, record.num_steps, record.epochs_done))
         if state is None or (self._feed.evaluate_every and not record.num_steps):
             return  # The base model is only the baseline, even if later weights score the same.
         if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):
@@ -274,6 +280,9 @@ class SplitLoop:
         for text in filter(None, (changed, *self._task.warnings)):
             run.warn(text)
 
+    def _logged_events(self) -> Iterator[dict[str, Any]]:
+        return chain(StoredEvents(self._run.folder / EVENTS_FILE), self._run.unwritten_events())
+
     def _log_committed(self) -> None:
         if committed := self._record.commit():
             self._run.log(committed)
@@ -289,8 +298,7 @@ class SplitLoop:
         report, learner, seconds = self._placement.report, self._learner, self._run.elapsed_s
         self._run.log_written(wait=True)
         report.end_plan()
-        stored, plan = StoredEvents(self._run.folder / EVENTS_FILE), self._placement.plan
-        counts = audit(chain(stored, self._run.unwritten_events()))
+        plan, counts = self._placement.plan, audit(self._logged_events())
         summary = replace(
             self._record.summary(seconds, report.strategy, report.shares),
             reasons=list(plan.reasons) if plan else [],
