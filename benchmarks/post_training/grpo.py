@@ -149,7 +149,7 @@ def measure(name: str, args: argparse.Namespace) -> Iterator[Row]:
                 if side == "TRL":
                     row[side] = race_trl(row["job"], task, args)
                 else:
-                    row[side] = race_coterie(Commands(folder), job, (), args)
+                    row[side] = race_coterie(Commands(folder).train(job, ()), args)
         yield row
 
 

@@ -1,18 +1,19 @@
 """Compare the time to a held-out accuracy on three unequal hosts with that on the fastest alone.
 
 Needs root, transformers and peft. The task and the clock are those of `post_training.grpo`. The
-hosts have 1, 0.5 and 0.25 cores, and the fastest one also runs the coordinator. All hosts already
-have the base model's files.
+hosts have 1, 0.5 and 0.25 cores. The fastest one starts the run, and the others join it. To leave
+the base model out of the times, all hosts already have its files, and load them at full speed.
 
 `generation_s` is the part of a step that the learner spends waiting for responses. Generators can
-work ahead during an evaluation, which the clock leaves out, so frequent evaluations favour the
-three hosts.
+work ahead during an evaluation, so a clock that stops there favours the three hosts. The fair
+figure is therefore the one with evaluations.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -26,7 +27,7 @@ from benchmarks.post_training.tasks import (
     race_coterie,
     write_race_job,
 )
-from benchmarks.testbed import Host, isolated_bed
+from benchmarks.testbed import Bed, Host, isolated_bed
 from benchmarks.training.split_model_runs import Commands
 
 CORES = {"fast": 1.0, "medium": 0.5, "slow": 0.25}
@@ -46,7 +47,25 @@ def race_on(names: list[str], task: str, seed: int, args: argparse.Namespace) ->
             (caches := bed.home(name) / ".cache" / "huggingface").mkdir(parents=True)
             (caches / "hub").symlink_to(HF_HUB_CACHE)
         job = write_race_job(Path(folder), TASKS[task], seed, args)
-        return race_coterie(Commands(Path(folder), bed), job, names if names[1:] else (), args)
+        events = Commands(Path(folder), bed, num_local=1).train(job, names[1:])
+        with closing(events):
+            return race_coterie(loading_at_full_speed(events, bed, names[1:]), args)
+
+
+def loading_at_full_speed(
+    events: Iterable[Row], bed: Bed, names: list[str]
+) -> Generator[Row, None, None]:
+    """Lift the limits of some hosts once they are measured, until they have loaded the model."""
+    loading = {*names}
+    for event in events:
+        for name in loading if event["kind"] == "roles" else ():
+            bed.change(name, cores=CORES["fast"])
+        if event.get("state") == "ready" and event["member"] in loading:
+            loading.remove(name := event["member"])
+            bed.change(name, cores=CORES[name])
+        if event["kind"] == "scores" and loading:
+            raise SystemExit(f"Training began before {min(loading)} had loaded the model.")
+        yield event
 
 
 def measure(task: str, args: argparse.Namespace) -> Iterator[Row]:

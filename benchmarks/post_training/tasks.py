@@ -9,7 +9,7 @@ import random
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import product
@@ -22,7 +22,7 @@ import yaml
 
 from benchmarks.common.curves import crossing
 from benchmarks.common.report import Row, print_table, progress, ratio, select
-from benchmarks.training.split_model_runs import Commands, RunFailed
+from benchmarks.training.split_model_runs import RunFailed
 
 STUDENT, TEACHER = (f"HuggingFaceTB/SmolLM2-{size}-Instruct" for size in ("135M", "1.7B"))
 MAX_NEW_TOKENS, NUM_HELD_OUT, NUM_TRAIN = 16, 100, 256
@@ -161,13 +161,16 @@ class Race:
         self.steps: list[int] = []
         self.times_s: list[float] = []
         self.accuracies: list[float] = []
-        self._ended_s = self._evaluations_s = 0.0
+        self._ended_s = self._evaluations_s = self._began_s = 0.0
+        self._wall_times_s: list[float] = []  # which include all evaluations
 
     def add(self, num_steps: int, accuracy: float, ended_s: float, duration_s: float) -> bool:
         """Record an evaluation, and return whether the run should stop."""
         time_s = self.times_s[-1] + ended_s - duration_s - self._ended_s if self.steps else 0.0
         self._evaluations_s += duration_s if self.steps else 0.0
         self._ended_s = ended_s
+        self._began_s = self._began_s if self.steps else ended_s - duration_s
+        self._wall_times_s.append(ended_s - self._began_s)
         self.steps.append(num_steps)
         self.times_s.append(time_s)
         self.accuracies.append(accuracy)
@@ -180,6 +183,7 @@ class Race:
             "base accuracy": self.accuracies[0],
             "last accuracy": self.accuracies[-1],
             "target_s": self._at_target(self.times_s),
+            "target with evaluations_s": self._at_target(self._wall_times_s),
             "steps to target": self._at_target(self.steps),
             "step_s": self.times_s[-1] / self.steps[-1],
             "evaluations_s": self._evaluations_s,
@@ -191,12 +195,10 @@ class Race:
         return crossing(line, 1e-6 - self.accuracies[0] - self.gain)
 
 
-def race_coterie(
-    commands: Commands, job: Row, agents: Sequence[str], args: argparse.Namespace
-) -> dict[str, Any]:
-    """Train until the race is over, on agents that join or else on one local agent."""
+def race_coterie(events: Generator[Row, None, None], args: argparse.Namespace) -> dict[str, Any]:
+    """Follow the events of a run, and end it once the race is over."""
     race, log = Race(args), []
-    with closing(commands.train(job, agents)) as events:
+    with closing(events):
         for event in events:
             log.append(event)
             if event["kind"] == "scores" and race.add(
@@ -226,6 +228,9 @@ def print_races(title: str, rows: Sequence[Row], ours: str, baseline: str) -> No
         {
             "task": row["task"],
             "× sooner": ratio(row[baseline]["target_s"], row[ours]["target_s"]),
+            "× sooner with evaluations": ratio(
+                *(row[side].get("target with evaluations_s") for side in (baseline, ours))
+            ),
             "× steps per second": row[baseline]["step_s"] / row[ours]["step_s"],
         }
         for row in rows

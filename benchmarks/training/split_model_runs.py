@@ -48,8 +48,9 @@ class Commands:
     it is forked from a process that has already imported the libraries.
     """
 
-    def __init__(self, folder: Path, bed: Bed | None = None) -> None:
+    def __init__(self, folder: Path, bed: Bed | None = None, num_local: int = 0) -> None:
         self.folder, self.bed = folder, bed
+        self.num_local = num_local  # the coordinator's own agents, beside those that join
         self.peak_bytes: dict[str, int] = {}
         self._programs: dict[str, Any] = {}
 
@@ -74,8 +75,8 @@ class Commands:
         placement: dict[str, Any] = {"agents": 1}
         if agents:
             address = self.bed.address_of(next(iter(self.bed.hosts))) if self.bed else "127.0.0.1"
-            remote = {"local": 0, "remote": len(agents), "join_timeout_s": TIMEOUT_S}
-            placement = {"agents": {**remote, "memory": memory_bytes}, "listen": f"{address}:0"}
+            remote = {"remote": len(agents), "join_timeout_s": TIMEOUT_S, "memory": memory_bytes}
+            placement = {"agents": {**remote, "local": self.num_local}, "listen": f"{address}:0"}
         (path := self.folder / "job.yaml").write_text(yaml.safe_dump({**job, **placement}))
         self.start(COORDINATOR, "train", path, "--runs", self.folder, "--plain", *options)
         joining = ["--key", run / "join.key", "--root", job["root"], "--threads", 1]
