@@ -5,6 +5,8 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from coterie.cli.models.serve_options import ServeSession
+from coterie.cli.models.serve_ray import _hand_over
+from coterie.serving.http.endpoint import Endpoint
 
 
 def test_the_port_accepts_clients_when_the_address_is_printed(tmp_path):
@@ -16,3 +18,13 @@ def test_the_port_accepts_clients_when_the_address_is_printed(tmp_path):
         session = ServeSession(["a"], ["a"], tmp_path, options, access, endpoint, Mock(), connect)
         session.report("a", "best")
     connect.assert_called_once()
+
+
+def test_the_address_is_printed_after_the_port_was_handed_to_ray(tmp_path):
+    endpoint, write = Endpoint.open("127.0.0.1", 0), Mock()
+    _hand_over(endpoint)
+    options, access = SimpleNamespace(token_file=None), SimpleNamespace(token="")
+    ServeSession(["a"], ["a"], tmp_path, options, access, endpoint, Mock(), write).report(
+        "a", "best"
+    )
+    assert write.call_args.args[0]["url"] == endpoint.url

@@ -121,7 +121,9 @@ def test_ray_serve_answers_with_the_newest_weights(desk: Any, home: Path) -> Non
     run = make_run(desk.runs)
     ray = ("--engine", "ray", "--ray-address", "local", "--ship")
     server = desk.start("serve", "double", *ray, "--port", 0, "--runs", desk.runs)
-    url = next(line for line in server.stdout if "Serving " in line).split()[5]
+    line = next((each for each in server.stdout if "Serving " in each), "")
+    assert line, desk.finish(server).err
+    url = line.split()[5]
     assert infer(url) == [2, 4]
     save_weights(run, 3)
     while infer(url) != [3, 6]:

@@ -330,7 +330,8 @@ class ServeSession:
 
     def report(self, name: str, version: str, can_chat: bool = False) -> None:
         """Log and print the server's address and the token that clients need."""
-        self.endpoint.sock.listen()  # A pool reports before its server accepts, so clients queue.
+        if self.endpoint.sock.fileno() >= 0:  # It is closed if Ray Serve has taken over the port.
+            self.endpoint.sock.listen()  # A pool reports before it accepts, so clients queue.
         url, token = self.endpoint.url, self.access.token
         self.log.write(events.Run(name=name, model=name, version=version, url=url))
         lines = [
