@@ -6,6 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from coterie.llm import weight_reader
 from coterie.llm.frozen import freeze
 from coterie.stages.worker import StageContext
 from tests.libraries import test_split_generation as generation
@@ -26,7 +27,7 @@ def on_mps():
         patch.setattr(StageContext, "device", device)
         patch.setattr("coterie.machine.device_speed.GPU_TOKENS", 8)
         # A tensor of the stand-in cannot also be a FrozenWeight, so weights keep 32 bits.
-        patch.setattr("coterie.shards.loading.freeze", lambda w, bits, *rest: freeze(w, 32, *rest))
+        patch.setattr(weight_reader, "freeze", lambda w, bits, *rest: freeze(w, 32, *rest))
         yield
 
 

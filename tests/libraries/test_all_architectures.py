@@ -6,8 +6,11 @@
 from __future__ import annotations
 
 import pytest
+from torch import nn
+from torch.nn.utils import parametrizations
 
 from coterie.llm.description import encoder_tensors
+from coterie.llm.lora_targets import routers
 from tests.libraries.architectures import CannotBuild, transformers
 from tests.libraries.family_checks import COLUMNS, REFUSED, WORKS, Checks, other_names, save_model
 
@@ -47,6 +50,11 @@ def test_the_head_inside_a_wrapper_is_not_taken_for_an_encoder(tmp_path):
     folder = save_model("type:nemotron_h_omni", tmp_path)
     model = transformers.AutoModelForImageTextToText.from_pretrained(folder)
     assert model.language_model.lm_head.weight not in encoder_tensors(model)
+
+
+def test_a_layer_with_weight_normalization_is_not_taken_for_a_router():
+    layers = [parametrizations.weight_norm(nn.Conv1d(4, 4, 3)), nn.ModuleList([nn.Linear(4, 4)])]
+    assert routers(nn.Sequential(*layers)) == []
 
 
 @pytest.mark.long

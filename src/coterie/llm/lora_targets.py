@@ -109,7 +109,8 @@ def _num_experts(module: nn.Module, siblings: Sequence[nn.Module]) -> int:
 
 def _is_gate(module: nn.Module, num_outputs: Collection[int]) -> bool:
     """Check whether a module has a single matrix, which gives one of these numbers of scores."""
-    matrices = [part for part in module.modules() if getattr(part, "weight", None) is not None]
+    # Where a weight is parametrized, as by weight normalization, a module has that name too.
+    matrices = [p for p in module.modules() if isinstance(getattr(p, "weight", None), Tensor)]
     shapes = [_linear_sizes(part) or part.weight.shape[::-1] for part in matrices]  # type: ignore[index]
     outputs = [shape[1] for shape in shapes if len(shape) == 2]
     return len(outputs) == 1 and outputs[0] in num_outputs
