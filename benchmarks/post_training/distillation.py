@@ -76,7 +76,7 @@ def measure(args: argparse.Namespace) -> Iterator[Row]:
 def main() -> None:
     parser = make_parser(__doc__, has_results=True)
     add_job_options(parser)
-    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--steps", type=int, default=32, help="32 steps are one epoch")
     parser.add_argument("--held-out", type=int, default=NUM_HELD_OUT, help="the number of prompts")
     parser.add_argument("--task", choices=TASKS, default="sums")
     parser.add_argument("--teacher", default=TEACHER)

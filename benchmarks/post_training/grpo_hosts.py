@@ -5,8 +5,8 @@ hosts have 1, 0.5 and 0.25 cores. The fastest one starts the run, and the others
 the base model out of the times, all hosts already have its files, and load them at full speed.
 
 `generation_s` is the part of a step that the learner spends waiting for responses. Generators can
-work ahead during an evaluation, so a clock that stops there favours the three hosts. The fair
-figure is therefore the one with evaluations.
+work ahead during an evaluation, so a clock that stops there favours the three hosts. A second
+clock therefore counts the evaluations.
 """
 
 from __future__ import annotations
