@@ -21,13 +21,19 @@ def served_accuracy(address, token):
     return slow_digits.accuracy(torch.tensor(answer["predictions"]), LABELS)
 
 
+def pod_of(agent):
+    """A new pod is a new machine, so its agent gets a suffix if the pod's name is taken."""
+    return agent.partition("-")[0]
+
+
 def wait_for_work(folder, cause, *names):
-    """Wait until exactly these agents train."""
+    """Wait until exactly the agents of these pods train."""
     since_s = time.time()
 
     def rounds():
         assert not events(folder, "stopped", since_s)
-        return [e for e in events(folder, "committed", since_s) if {*e["leases"]} == {*names}]
+        committed = events(folder, "committed", since_s)
+        return [e for e in committed if sorted(map(pod_of, e["leases"])) == sorted(names)]
 
     print(
         f"{cause}: {', '.join(names)} train after {wait_for(rounds)[0]['time_s'] - since_s:.1f} s"
@@ -63,7 +69,8 @@ def test_training_outlives_its_pods_and_is_served(cluster, strategy):
 
     run("podman", "kill", "--signal", "TERM", bob)
     wait_for_work(folder, "agent preempted", "ann")
-    assert "SIGTERM" in events(folder, "agent", member="bob", state="lost")[-1]["reason"]
+    lost = events(folder, "agent", state="lost")
+    assert any("SIGTERM" in e["reason"] for e in lost if pod_of(e["member"]) == "bob")
     assert exit_code(bob) == 143
     killed_s = time.time()
     cluster.kill("ann")
