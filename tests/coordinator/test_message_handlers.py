@@ -412,6 +412,17 @@ def test_different_exceptions_are_no_sign_of_a_faulty_task(harness):
     assert h.run.failure == ""
 
 
+def test_an_exception_while_the_last_state_is_saved_ends_the_run(harness):
+    h = harness(1, until={"epochs": 1e4}).run_until_training()
+    h.run_until(lambda: h.run.progress.ledger.committed > 5)
+    h.send("a", RAISED)
+    h.run_until_sent(messages.SendState, to="a")
+    h.send("a", RAISED)
+    assert h.run.is_done
+    assert h.run.failure.startswith("a: ValueError: no label.")
+    assert "a could not save its state" in h.run.failure
+
+
 def test_the_last_agent_s_exception_ends_the_run(harness):
     h = harness(1, until={"epochs": 1e4}).run_until_training()
     h.send("a", RAISED)

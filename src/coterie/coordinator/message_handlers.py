@@ -272,8 +272,11 @@ def _handle_state_copied(results: RunResults, message: messages.StateCopied) -> 
 
 def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
     """Stop the agent that raised an exception, or end the run."""
-    if run.final_failure or name not in run.membership.members:
-        return  # the run is already ending, or the agent has left
+    if name not in run.membership.members:
+        return
+    if run.final_failure:
+        _handle_raised_while_ending(run, name, raised)
+        return
     raised_by: tuple[str, ...] = (name,)
     is_certain = False
     if not run.is_remote(name):  # a remote agent must not be able to end the run
@@ -290,6 +293,20 @@ def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
     release_output(run, name)
     text = failure_text(run.job, " and ".join(agents), raised)
     run.fail_after_saving(text, raised.traceback)
+
+
+def _handle_raised_while_ending(run: Run, name: str, raised: messages.CodeRaised) -> None:
+    """Stop waiting for the last state of an agent that has failed to save it."""
+    membership, partial = run.membership, run.results.partial_checkpoint
+    is_saving = partial is not None and partial.group_version == membership.group.version
+    if membership.is_aborted or not is_saving or name not in run.results.missing_members:
+        return  # It was raised before the run began to end.
+    if run.is_remote(name) and _can_others_continue(run, name):
+        run.outbox.send(name, Stop(reason=raised.reason, at_once=True))
+    else:
+        run.fail(
+            f"{run.final_failure} {name} could not save its state. Earlier checkpoints remain."
+        )
 
 
 def _can_others_continue(run: Run, name: str) -> bool:
