@@ -293,10 +293,10 @@ class GroupMember:
 
     def has_global_params(self) -> bool:
         """Return whether the model holds exactly the parameters that all agents agreed on last."""
+        if self.global_params_N is None:
+            return True
         pairs = zip(self.learner.trained.value_parts(), self._global_parts(), strict=True)
-        return self.global_params_N is None or all(
-            torch.equal(own.cpu(), other) for own, other in pairs
-        )
+        return all(torch.equal(own.cpu(), other) for own, other in pairs)
 
     def constrained_params(self) -> Tensor | None:
         """Return the global parameters for evaluating and saving, with the model's constraints.
@@ -441,16 +441,16 @@ class GroupMember:
 
     def snapshot(self) -> Snapshot:
         """Return this agent's whole state as of the last committed round."""
-        agreed, local = self._global_parts(), self.learner.trained.value_parts()
+        local = None if self.has_global_params() else self.learner.trained.value_parts()
         script = {"script": self.script_state.state_dict()} if self.script_state else {}
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
             memory=self.memory,
-            agreed_N=Concatenation(agreed),
+            agreed_N=Concatenation(self._global_parts()),
             weights=self.learner.weight_views(self.constrained_params()),
             private=self.learner.private_state() | script,
-            here_N=None if self.has_global_params() else Concatenation(local),
+            here_N=None if local is None else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:

@@ -195,7 +195,7 @@ class DdpLoop:
         me = self.me
         if me.is_resumed and self.has_loaded_weights and (epoch or not self.sets_epoch):
             raise JobError(RESUMED_TWICE_ERROR)
-        checksum = math.fsum(float(p.detach().float().abs().sum()) for p in model.parameters())
+        checksum = math.fsum(map(_absolute_sum, model.parameters()))
         first_epoch, first_checksum = me.agree_on("ddp start", (epoch, checksum))
         if epoch != first_epoch:
             run_epoch = first_epoch + me.loop.start_worker(me.start_worker)
@@ -220,3 +220,9 @@ class DdpLoop:
 
     def _accumulation_error(self) -> JobError:
         return JobError(ACCUMULATION_ERROR.format(place=self._place, num=self.me.loop.accumulate))
+
+
+def _absolute_sum(parameter: nn.Parameter) -> float:
+    """Sum in slices, because a copy of a large parameter may not fit on the GPU."""
+    slices = parameter.detach().reshape(-1).chunk(1 + parameter.numel() // (1 << 17))
+    return float(sum(each.float().abs().sum() for each in slices))
