@@ -296,7 +296,7 @@ def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
 
 
 def _handle_raised_while_ending(run: Run, name: str, raised: messages.CodeRaised) -> None:
-    """Stop waiting for the last state of an agent that has failed to save it."""
+    """Stop waiting for the final checkpoint if an agent raises an exception while saving it."""
     membership, partial = run.membership, run.results.partial_checkpoint
     is_saving = partial is not None and partial.group_version == membership.group.version
     if membership.is_aborted or not is_saving or name not in run.results.missing_members:

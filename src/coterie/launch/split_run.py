@@ -139,7 +139,7 @@ class SplitLoop:
             self._run.warn(text)
 
     def _all_scores(self) -> list[BestScore]:
-        """Read the scores from the log, which also has those from before a resume."""
+        """Return the score of each evaluation in the log, including those before a resume."""
         assert self._job.task is not None
         metric = best_metric_of(self._job.best, self._job.task.scores)
         return [

@@ -223,6 +223,6 @@ class DdpLoop:
 
 
 def _absolute_sum(parameter: nn.Parameter) -> float:
-    """Sum in slices, because a copy of a large parameter may not fit on the GPU."""
+    """Return the sum of absolute values, in slices because a full copy may not fit on the GPU."""
     slices = parameter.detach().reshape(-1).chunk(1 + parameter.numel() // (1 << 17))
     return float(sum(each.float().abs().sum() for each in slices))
