@@ -69,8 +69,9 @@ def test_training_outlives_its_pods_and_is_served(cluster, strategy):
 
     run("podman", "kill", "--signal", "TERM", bob)
     wait_for_work(folder, "agent preempted", "ann")
-    lost = events(folder, "agent", state="lost")
-    assert any("SIGTERM" in e["reason"] for e in lost if pod_of(e["member"]) == "bob")
+    joined = [each["member"] for each in events(folder, "agent", state="joined")]
+    name = [each for each in joined if pod_of(each) == "bob"][-1]
+    assert "SIGTERM" in events(folder, "agent", member=name, state="lost")[-1]["reason"]
     assert exit_code(bob) == 143
     killed_s = time.time()
     cluster.kill("ann")
