@@ -127,7 +127,7 @@ def test_old_names_of_arguments():
     assert next(strategy.talk(mine=mine, memory=memory, room=room, layout=layout)) is not None
 
 
-@pytest.fixture(scope="module", params=["version_1", "version_2", "version_3"])
+@pytest.fixture(scope="module", params=["version_1", "version_2", "version_3", "version_4"])
 def surface(request):
     return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
 

@@ -23,6 +23,12 @@ def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
     stored_runs.check_predictions(run, inputs)
 
 
+@pytest.mark.parametrize("run", ["dpo", "grpo", "taught"])
+def test_post_trained_models_generate_the_same_text(tmp_path, monkeypatch, run):
+    stored_runs.enter_project("post", tmp_path, monkeypatch)
+    stored_runs.check_predictions(run, "new.txt", "--use", "max_tokens=6")
+
+
 @pytest.mark.parametrize(
     ("project", "run", "limit", "num_steps"),
     [
@@ -30,6 +36,9 @@ def test_predictions_are_the_same(tmp_path, monkeypatch, project, run, inputs):
         pytest.param("chat", "split", "until.steps=45", 45, marks=SLOW),
         pytest.param("chat", "nf4", "until.steps=65", 65, marks=SLOW),
         ("photos", "photos", "until.epochs=3", 3),
+        pytest.param("post", "dpo", "until.steps=8", 8, marks=SLOW),
+        pytest.param("post", "grpo", "until.steps=8", 8, marks=SLOW),
+        pytest.param("post", "taught", "until.steps=8", 8, marks=SLOW),
     ],
 )
 def test_a_job_resumes(desk, monkeypatch, project, run, limit, num_steps):

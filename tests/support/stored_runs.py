@@ -1,4 +1,4 @@
-"""Checks of the stored runs of format version 3, some of which need optional libraries."""
+"""Checks of the stored runs of format versions 3 and 4, some of which need optional libraries."""
 
 import json
 import shutil
@@ -10,11 +10,12 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 
-VERSION_3 = Path(__file__).parents[1] / "compat" / "version_3"
+COMPAT = Path(__file__).parents[1] / "compat"
 
 
 def copy_project(project, folder):
-    shutil.copytree(VERSION_3 / project, folder, dirs_exist_ok=True)
+    [stored] = COMPAT.glob(f"version_[34]/{project}")
+    shutil.copytree(stored, folder, dirs_exist_ok=True)
 
 
 def enter_project(project, folder, monkeypatch):
@@ -23,8 +24,8 @@ def enter_project(project, folder, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
-def check_predictions(run, inputs):
-    _call("predict", f"runs/{run}", inputs, "--out", "again.json")
+def check_predictions(run, inputs, *options):
+    _call("predict", f"runs/{run}", inputs, "--out", "again.json", *options)
     stored, new = (json.loads(Path(f"{name}.json").read_text()) for name in (run, "again"))
     for stored_row, new_row in zip(stored, new, strict=True):
         if isinstance(stored_row["output"], str):
