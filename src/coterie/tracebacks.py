@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import sys
+import sysconfig
 import traceback
 from pathlib import Path
 
@@ -10,6 +12,7 @@ from coterie.errors import CoterieError, UserCodeError
 
 _PACKAGE = str(Path(__file__).parent)
 _LIBRARY_FILE = re.compile(rf"^{re.escape(_PACKAGE)}|^<frozen|[\\/](torch|importlib)[\\/]")
+_INSTALLED_FILE = re.compile(r".*[\\/](?:site|dist)-packages[\\/](.+)")
 _MAX_FRAMES = 20  # of a traceback, its last ones
 _TRACEBACK_START = re.compile(
     r"\n(?=[ +]*(?:Exception Group )?Traceback \(most recent call last\))"
@@ -67,3 +70,28 @@ def split_traceback(text: str) -> tuple[str, str]:
     """
     message, *rest = _TRACEBACK_START.split(text, maxsplit=1)
     return " ".join(message.split()), "".join(rest)
+
+
+def where_thread_stands(thread_id: int) -> str:
+    """Return a thread's innermost line of the user's code, or else of a library, or of Python.
+
+    The text looks like "train.py:12 in __getitem__". It is empty if the thread has ended.
+    """
+    frame = sys._current_frames().get(thread_id)
+    places = []
+    for each, line in traceback.walk_stack(frame) if frame else ():
+        distance, name = _classify(each.f_code.co_filename)
+        places.append((distance, f"{name}:{line} in {each.f_code.co_name}"))
+    return min(places, key=lambda place: place[0], default=(0, ""))[1]
+
+
+def _classify(filename: str) -> tuple[int, str]:
+    """Return 0 for the user's file, 1 for a library's or 2 for Python's, and a short name."""
+    path = Path(filename)
+    if path.is_relative_to(_PACKAGE):
+        return 1, path.relative_to(Path(_PACKAGE).parent).as_posix()
+    if installed := _INSTALLED_FILE.match(filename):
+        return 1, Path(installed[1]).as_posix()
+    is_command = path.stem == "coterie" or path.parent.name == "coterie.exe"
+    is_pythons = filename.startswith("<") or path.is_relative_to(sysconfig.get_path("stdlib"))
+    return 2 if is_command or is_pythons else 0, path.name
