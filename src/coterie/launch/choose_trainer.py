@@ -31,6 +31,7 @@ from coterie.launch.script_mode import pin_script_mode
 from coterie.launch.split_choice import is_split
 from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
 from coterie.machine.memory_limit import limit_environment
+from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_import import import_torch, reuse_freed_memory
 from coterie.planner.deterministic import check_deterministic
 from coterie.planner.exact import check_exact
@@ -59,6 +60,7 @@ MODEL_LOAD_TIMEOUT_S = 900.0  # an agent may first have to download a language m
 Setups = Mapping[str, "LearnerSetup"]  # by task
 
 
+@outliving_terminal()
 def launch(
     job: Job, runs: Path, resume: Path | None, show: EventCallback, setups: Setups | None = None
 ) -> RunResult:

@@ -24,6 +24,7 @@ from coterie.machine.child_process import RELAUNCH_KEY_VARIABLE
 from coterie.machine.devices import announce_device, visible_gpus
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.resources import granted_cores
+from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_import import import_torch
 
 if TYPE_CHECKING:
@@ -147,6 +148,7 @@ class LendOptions(GuestOptions):
         return [*given, *(flag for flag, is_set in flags.items() if is_set)]
 
 
+@outliving_terminal()
 @expand_options(LendOptions)
 def join(
     endpoint: Annotated[

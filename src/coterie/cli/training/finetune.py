@@ -39,6 +39,7 @@ from coterie.config.chat_options import ColumnRole
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
 from coterie.launch.early_imports import fork_server
+from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
@@ -249,6 +250,7 @@ def _fraction_or_file(text: str | None) -> float | str | None:
     return fraction
 
 
+@outliving_terminal()
 @expand_options(FinetuneOptions)
 def finetune(
     model: Annotated[

@@ -42,6 +42,7 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
+from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback
 
@@ -227,6 +228,7 @@ class TrainOptions(RestartOptions, LearnOptions, DataOptions):
     resume_from: ResumeFromOption = None
 
 
+@outliving_terminal()
 @expand_options(TrainOptions)
 def train(
     paths: Annotated[
@@ -304,6 +306,7 @@ def choose_run(
     return own.recorded(path), path
 
 
+@outliving_terminal()
 def run_job(
     job: Job,
     runs: Path,
@@ -504,6 +507,7 @@ class OpenRunOptions(RestartOptions, ScriptOptions):
         return {**agents, "remote": remote, "ship": ship}
 
 
+@outliving_terminal()
 @expand_options(OpenRunOptions)
 def up(
     path: Annotated[
@@ -593,6 +597,7 @@ class FederateFlags(RestartOptions):
     resume_from: ResumeFromOption = None
 
 
+@outliving_terminal()
 @expand_options(FederateFlags)
 def federate(
     path: JobFile,
