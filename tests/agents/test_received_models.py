@@ -30,7 +30,7 @@ def channel(tmp_path, monkeypatch):
     use_cache(tmp_path / "cache", monkeypatch)
     (tmp_path / "base").mkdir()
     for name in (*SENT, "modeling.py", "training_args.bin", "notes.txt"):
-        (tmp_path / "base" / name).write_text(json.dumps({"name": name}))
+        (tmp_path / "base" / name).write_text(json.dumps({"name": name, "model_type": "gpt2"}))
     for name in ("twin", "private"):
         shutil.copytree(tmp_path / "base", tmp_path / name)
     (tmp_path / "train.py").write_text("MODEL = 'base'")
@@ -62,6 +62,28 @@ def test_unnamed_and_pickled_models_are_not_sent(channel, tmp_path, capsys):
     assert "safetensors" in pickled
 
 
+@pytest.mark.parametrize("settings", ['{"api_key": 1}', '{"model_type": "mlp"}', "[]", "{"])
+def test_a_folder_with_other_settings_is_no_model(channel, tmp_path, settings):
+    (tmp_path / "base/model.safetensors").unlink()
+    for name in ("config.json", "adapter_config.json", "tokenizer_config.json"):
+        (tmp_path / "base" / name).write_text(settings)
+    assert ModelReceiver(channel.client("ann")).find("base", None, False) is None
+
+
+def test_other_files_beside_a_model_stay(channel, tmp_path):
+    others = "database_config.json users_vocab.txt churn.model mail.jinja faces.safetensors"
+    for name in (*others.split(), "adapter_config.json", "model.safetensors.index.json"):
+        (tmp_path / "base" / name).write_text('{"password": 1}')
+    assert sorted(os.listdir(receive(channel))) == [".name", *SENT]
+
+
+def test_a_tokenizer_is_sent_without_the_settings_of_its_project(channel, tmp_path):
+    (tmp_path / "base/config.json").write_text('{"api_key": 1}')
+    (tmp_path / "base/tokenizer_config.json").write_text('{"tokenizer_class": "GPT2Tokenizer"}')
+    folder = ModelReceiver(channel.client("ann")).find("base", None, False)
+    assert sorted(os.listdir(folder)) == [".name", "tokenizer.json", "tokenizer_config.json"]
+
+
 @pytest.mark.parametrize("name", ["modeling.py", "pytorch_model.bin"])
 def test_code_and_pickles_are_not_accepted(channel, name):
     listing = ModelListing(files={name: FileInfo()}).encode()
@@ -71,7 +93,7 @@ def test_code_and_pickles_are_not_accepted(channel, name):
 
 
 def test_a_received_configuration_never_chooses_code(channel, tmp_path):
-    (tmp_path / "base/config.json").write_text('{"auto_map": {}}')
+    (tmp_path / "base/config.json").write_text('{"auto_map": {}, "model_type": "own"}')
     with models_from(ModelReceiver(channel.client("ann")).find):
         assert received_model("base", may_run_code=True) is None
         assert received_model("base")

@@ -74,6 +74,7 @@ def joined(name: str):
 
 def test_a_folder_on_the_first_machine_is_loaded_by_tasks_and_by_own_code():
     expected = save_model(Path("first/base")).state_dict()
+    Path("first/base/embeddings.safetensors").write_text("not a part of the model")
     spec = pinned(LanguageModelSpec(model="base", train="-"), "first")
     with joined("base"):
         assert load_base_tokenizer(spec, ".")("hi") == byte_tokenizer(None)("hi")

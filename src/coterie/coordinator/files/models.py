@@ -18,7 +18,7 @@ from coterie.config.user_code import read_sources
 from coterie.data.pretrained.model_files import (
     download_snapshot,
     has_all_weights,
-    is_model_folder,
+    holds_model,
     model_files,
 )
 from coterie.data.pretrained.received_models import backup_model, read_origin
@@ -52,7 +52,9 @@ class ModelOffer:
             with suppress(SyntaxError, ValueError):
                 nodes = ast.walk(ast.parse(text))
                 names.update(_strings([n.value for n in nodes if isinstance(n, ast.Constant)]))
-        return cls(Path(job.root), needed, names)
+        # Every machine has a folder such as ".", so no agent asks for it. In code, it is usually a
+        # separator.
+        return cls(Path(job.root), needed, {name for name in names if name.strip("./\\~")})
 
     def includes(self, name: str) -> bool:
         """Return whether a model is offered. timm expands `resnet18` to `timm/resnet18.TAG`."""
@@ -121,5 +123,5 @@ class ModelProvider:
     def _own_folder(self, request: ModelRequest) -> Path | None:
         path = self._offer.folders.get(request.name) or Path(request.name).expanduser()
         # A script's paths are relative to the working directory.
-        found = next(filter(is_model_folder, (self._offer.root / path, path)), None)
+        found = next(filter(holds_model, (self._offer.root / path, path)), None)
         return found or backup_model(request.name, request.revision, request.with_weights)

@@ -12,7 +12,12 @@ from typing import Any
 from coterie.config.chat_options import DATA_VERSION
 from coterie.config.language_model import MODEL_VERSION, LanguageModelSpec
 from coterie.data.pretrained.gguf_files import refuse_gguf
-from coterie.data.pretrained.model_files import ADAPTER_FILE, CONFIG_FILE, download_file
+from coterie.data.pretrained.model_files import (
+    ADAPTER_FILE,
+    CONFIG_FILE,
+    download_file,
+    weight_files,
+)
 from coterie.data.pretrained.received_models import read_origin, received_model
 from coterie.errors import JobError
 
@@ -73,7 +78,10 @@ def locate(
 def check_unchanged(spec: LanguageModelSpec, root: str | Path) -> None:
     """Raise JobError if the weights in a model's folder are not those that the job has pinned."""
     name, _ = locate(spec, root, with_weights=True)
-    if (spec.revision or "").startswith(DIGEST_PREFIX) and _digest(Path(name)) != spec.revision:
+    if not (spec.revision or "").startswith(DIGEST_PREFIX):
+        return
+    # Older runs have pinned all safetensors files of the folder.
+    if all(_digest(Path(name), of_all) != spec.revision for of_all in (False, True)):
         raise JobError(
             f"The weights in {name} are not those with which the run was started. Restore them, "
             "or start a new run without `task.revision`."
@@ -137,8 +145,9 @@ def _continuing(spec: LanguageModelSpec, before: LanguageModelSpec) -> LanguageM
     return spec.model_copy(update={**kept, "data_version": data_version, "lora": lora}).as_stored()
 
 
-def _digest(folder: Path) -> str:
-    files = sorted(folder.glob("*.safetensors"))
+def _digest(folder: Path, of_all: bool = False) -> str:
+    """Hash the model's own weights, which are all that a joined machine receives."""
+    files = sorted(([] if of_all else weight_files(folder)) or folder.glob("*.safetensors"))
     if not files:
         raise JobError(
             f"{folder} has no weights in safetensors format. Save a model there with "

@@ -8,6 +8,7 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
@@ -19,16 +20,19 @@ HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 CONFIG_FILE, ADAPTER_FILE = "config.json", "adapter_config.json"
 SINGLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"
 ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"
+TOKENIZER_SETTINGS_FILE = "tokenizer_config.json"
 TEMPLATES = "additional_chat_templates"
 TEXT_SUFFIXES = ("json", "txt", "jinja", "model", "tiktoken", "spm", "codes")
 SENDABLE_FILES = re.compile(
     rf"({TEMPLATES}/)?[^./\\][^/\\]*\.(safetensors|{'|'.join(TEXT_SUFFIXES)})"
 )
-# The files of a model, an adapter and a tokenizer. Anything else in a user's folder may be private.
-HUGGINGFACE_FILES = re.compile(
-    r".*\.safetensors(\.index\.json)?|.*\.(model|tiktoken|spm|codes|jinja)|(\w+_)?config\.json"
-    r"|(tokenizer|special_tokens_map|added_tokens|(\w+_)?vocab(-\w+)?|merges|chat_template"
-    r"|normalizer|tekken)\.(json|txt)"
+# The names that transformers reads beside a model or a tokenizer. Any other file may be private.
+COMPANION_FILES = re.compile(
+    r"(generation|tokenizer|processor|(video_)?preprocessor|audio_tokenizer|quantize)_config\.json"
+    r"|(tokenizer|special_tokens_map|added_tokens|chat_template|normalizer|tekken)\.json"
+    r"|(entity_|target_)?vocab\.json|vocab-(src|tgt)\.json|(vocab|merges)\.txt|bpe\.codes"
+    r"|(tokenizer|tiktoken|spiece|spm(_char)?|sentencepiece(\.bpe)?)\.model|(source|target)\.spm"
+    rf"|(chat_template|{TEMPLATES}/.*)\.jinja"
 )
 # Repositories often hold their weights in several formats, of which only one is needed.
 HUB_WEIGHTS = (
@@ -41,21 +45,62 @@ OTHER_FORMATS = tuple(f"[!0-9]*/*.{suffix}" for suffix in ("safetensors", "json"
 
 def is_model_folder(folder: Path) -> bool:
     """Return whether `save_pretrained` has written a model, an adapter or a tokenizer there."""
-    names = (CONFIG_FILE, ADAPTER_FILE, "tokenizer_config.json")
+    names = (CONFIG_FILE, ADAPTER_FILE, TOKENIZER_SETTINGS_FILE)
     return any((folder / name).is_file() for name in names)
 
 
 def model_files(folder: Path, with_weights: bool, is_from_hub: bool = False) -> dict[str, Path]:
-    """Return the files of a model by their relative names."""
+    """Return the files of a model, an adapter or a tokenizer by their relative names.
 
-    def is_wanted(path: Path) -> bool:
-        if path.suffix == ".safetensors":
-            return with_weights and (not is_from_hub or any(map(path.match, HUB_WEIGHTS)))
-        return is_from_hub or bool(HUGGINGFACE_FILES.fullmatch(path.name))
+    The result is empty for a folder of the user's that holds none of these.
+    """
+    own = set() if is_from_hub else _defining_files(folder)
+    if not (is_from_hub or own):
+        return {}
+
+    def is_wanted(name: str) -> bool:
+        if name.endswith(".safetensors"):
+            is_usual = is_from_hub and any(map(PurePosixPath(name).match, HUB_WEIGHTS))
+            return with_weights and (is_usual or name in own)
+        return is_from_hub or name in own or bool(COMPANION_FILES.fullmatch(name))
 
     paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES}/*")])
-    files = {p.relative_to(folder).as_posix(): p for p in paths if p.is_file() and is_wanted(p)}
-    return {name: path for name, path in files.items() if SENDABLE_FILES.fullmatch(name)}
+    files = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
+    return {n: path for n, path in files.items() if SENDABLE_FILES.fullmatch(n) and is_wanted(n)}
+
+
+def holds_model(folder: Path) -> bool:
+    """Return whether the contents of a folder's files show a model, an adapter or a tokenizer."""
+    return bool(_defining_files(folder))
+
+
+def _defining_files(folder: Path) -> set[str]:
+    config, names = read_settings(folder / CONFIG_FILE), set[str]()
+    weights = (SINGLE_FILE, INDEX_FILE, "pytorch_model.bin", "pytorch_model.bin.index.json")
+    # One sign is not enough, because a project's own config.json often has a `model_type`.
+    signs = (
+        "model_type" in config,
+        not config.keys().isdisjoint(("transformers_version", "architectures", "pretrained_cfg")),
+        bool(config) and any((folder / name).is_file() for name in weights),
+    )
+    if sum(signs) >= 2:
+        names.add(CONFIG_FILE)
+        with suppress(JobError):  # The caller finds that the weights are missing.
+            names |= {path.name for path in weight_files(folder)}
+        names |= set() if SINGLE_FILE in names else {INDEX_FILE}
+    if "peft_type" in read_settings(folder / ADAPTER_FILE):
+        names |= {ADAPTER_FILE, ADAPTER_WEIGHTS_FILE}
+    settings = read_settings(folder / TOKENIZER_SETTINGS_FILE).keys()
+    if settings & {"tokenizer_class", "added_tokens_decoder", "model_max_length"}:
+        names.add(TOKENIZER_SETTINGS_FILE)
+    return names
+
+
+def read_settings(path: Path) -> dict[str, Any]:
+    """Return the JSON object in a file, or an empty one if there is none."""
+    with suppress(OSError, ValueError, TypeError):
+        return {**json.loads(path.read_bytes())}
+    return {}
 
 
 def has_all_weights(folder: Path, names: Collection[str]) -> bool:
