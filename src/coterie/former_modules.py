@@ -59,6 +59,14 @@ MOVED = {
 }
 RENAMED = {
     "agents.process": "launch.agent_process",
+    "scripts.adapters.ddp": "scripts.adapters.shared_ddp.patches",
+    "scripts.adapters.ddp_accumulation": "scripts.adapters.shared_ddp.accumulation",
+    "scripts.adapters.ddp_batches": "scripts.adapters.shared_ddp.batches",
+    "scripts.adapters.ddp_call_sites": "scripts.adapters.shared_ddp.call_sites",
+    "scripts.adapters.ddp_loop": "scripts.adapters.shared_ddp.loop",
+    "scripts.adapters.ddp_metrics": "scripts.adapters.shared_ddp.metrics",
+    "scripts.adapters.ddp_numbering": "scripts.adapters.shared_ddp.numbering",
+    "scripts.adapters.ddp_optimizers": "scripts.adapters.shared_ddp.optimizers",
     "serving.export_split": "serving.exports.export_language_model",
     "serving.exports.export_split": "serving.exports.export_language_model",
     "serving.http.openai_api.api": "serving.http.client_apis",

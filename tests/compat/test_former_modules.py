@@ -50,6 +50,8 @@ def test_other_modules_are_still_missing():
     [
         ("agents.user_loop.api", "scripts.user_loop.api"),
         ("agents.ranks.backend.choice", "scripts.ranks.backend.choice"),
+        ("agents.adapters.ddp", "scripts.adapters.shared_ddp.patches"),
+        ("scripts.adapters.ddp_loop", "scripts.adapters.shared_ddp.loop"),
         ("serving.generation.load", "serving.loading.load_engine"),
         ("tasks.language_model.task", "tasks.fine_tuning"),
     ],

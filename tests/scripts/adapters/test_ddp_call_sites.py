@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from coterie.scripts.adapters.ddp_accumulation import Accumulation, find_accumulation
-from coterie.scripts.adapters.ddp_call_sites import usage_at
-from coterie.scripts.adapters.ddp_metrics import script_stack
+from coterie.scripts.adapters.shared_ddp.accumulation import Accumulation, find_accumulation
+from coterie.scripts.adapters.shared_ddp.call_sites import usage_at
+from coterie.scripts.adapters.shared_ddp.metrics import script_stack
 
 HEAD = """
 import torch

@@ -21,11 +21,11 @@ from coterie.scripts.adapters.accelerate_training import (
     AcceleratorUse,
     unwrap_optimizer,
 )
-from coterie.scripts.adapters.ddp_call_sites import locate
 from coterie.scripts.adapters.model_loss import ModelLoss
 from coterie.scripts.adapters.patching import RealRanksNeeded
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
+from coterie.scripts.adapters.shared_ddp.call_sites import locate
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.unsupported import script_frames
 from coterie.scripts.user_loop.group_agent import GroupAgent

@@ -10,9 +10,10 @@ from pathlib import Path
 from types import ModuleType
 
 from coterie.machine.import_hooks import after_import
-from coterie.scripts.adapters import ddp, launcher, unsupported
+from coterie.scripts.adapters import launcher, unsupported
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
 from coterie.scripts.adapters.script_sources import may_call_join
+from coterie.scripts.adapters.shared_ddp import patches as ddp
 from coterie.scripts.user_loop.api import current_agent
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 

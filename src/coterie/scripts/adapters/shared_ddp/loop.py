@@ -14,13 +14,13 @@ from torch.utils.data import DataLoader
 
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
-from coterie.scripts.adapters.ddp_accumulation import find_accumulation
-from coterie.scripts.adapters.ddp_batches import AllRanksSampler
-from coterie.scripts.adapters.ddp_call_sites import locate
-from coterie.scripts.adapters.ddp_metrics import RankMetrics, script_stack
-from coterie.scripts.adapters.ddp_numbering import BatchNumbering
-from coterie.scripts.adapters.ddp_optimizers import ScriptOptimizers, twin_of
 from coterie.scripts.adapters.patching import announce_batch_size
+from coterie.scripts.adapters.shared_ddp.accumulation import find_accumulation
+from coterie.scripts.adapters.shared_ddp.batches import AllRanksSampler
+from coterie.scripts.adapters.shared_ddp.call_sites import locate
+from coterie.scripts.adapters.shared_ddp.metrics import RankMetrics, script_stack
+from coterie.scripts.adapters.shared_ddp.numbering import BatchNumbering
+from coterie.scripts.adapters.shared_ddp.optimizers import ScriptOptimizers, twin_of
 from coterie.scripts.adapters.unsupported import script_frames, script_place
 from coterie.scripts.user_loop.autograd_graph import (
     MEAN_REDUCTION,

@@ -25,9 +25,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, DistributedSampler
 
 from coterie.machine.import_hooks import after_import
-from coterie.scripts.adapters.ddp_batches import global_loader
-from coterie.scripts.adapters.ddp_loop import DdpLoop
 from coterie.scripts.adapters.patching import AdaptedScript, Library
+from coterie.scripts.adapters.shared_ddp.batches import global_loader
+from coterie.scripts.adapters.shared_ddp.loop import DdpLoop
 from coterie.scripts.adapters.unsupported import COLLECTIVES, refuse
 from coterie.tasks.datasets.samples import to_device
 

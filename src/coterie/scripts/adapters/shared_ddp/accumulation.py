@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
-from coterie.scripts.adapters.ddp_call_sites import parse_file
+from coterie.scripts.adapters.shared_ddp.call_sites import parse_file
 
 _STEP_CALL = re.compile(r"opt\w*\.step\(|\.step\([\w.]*opt")
 _COUNT_NAME = re.compile(r"accum|update_freq", re.I)

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from coterie.errors import JobError
-from coterie.scripts.adapters.ddp_call_sites import Stack, Usage, usage_at
+from coterie.scripts.adapters.shared_ddp.call_sites import Stack, Usage, usage_at
 from coterie.scripts.adapters.unsupported import refuse, script_frames, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
 
