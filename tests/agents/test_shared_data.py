@@ -12,7 +12,7 @@ import pytest
 from coterie.agents.group.recovery import Stopped
 from coterie.agents.runtime import effects
 from coterie.agents.shared_data import data_access
-from coterie.engines.processes.data_source import DataSourceProcess
+from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import Aborted, JobError
 from coterie.leases import Lease
 from coterie.tasks.building.kinds import load_task_data
@@ -100,9 +100,8 @@ def test_a_cold_cache_is_reported_as_the_cost_of_data_and_not_as_a_slow_step(age
 
 
 def test_nothing_is_sent_without_the_owners_permission(tmp_path):
-    job, services = job_of(tmp_path, task_of("tensors")), {}
-    DataSourceProcess(tmp_path).offer(job, SimpleNamespace(provide=services.setdefault))
-    assert services == {}
+    job = job_of(tmp_path, task_of("tensors"))
+    assert not RunOffer.of(job).shares_samples
     access = data_access({}, "pi", None, pytest.fail, None)
     with access, pytest.raises(JobError, match=r"x.npy.*--share-data"):
         build(moved(job, tmp_path / "pi"))

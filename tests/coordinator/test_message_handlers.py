@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from coterie.config.user_code import digests
+from coterie.coordinator.files.offer import RunOffer
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
@@ -77,7 +80,8 @@ def test_each_agent_receives_the_whole_job(harness):
 @pytest.mark.parametrize("ship", [False, True])
 def test_code_is_compared_by_digests_and_sent_only_if_shipped(harness, ship):
     h = harness(2, agents={"local": 2, "ship": ship})
-    h.run.source_files = {"nets.py": "X = 1\n"}
+    offer = replace(RunOffer.of(h.run.job), code={"nets.py": "X = 1\n"})
+    h.run.source_files, h.run.shipped_files = offer.code, offer.shipped_code
     h.send_hello("a")
     (welcome,) = h.messages_of(messages.Welcome, to="a")
     assert welcome.code_digests == digests(h.run.source_files)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from coterie.config.federation import Federation
+from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import CheckpointError, TrainingError, quoted
 from coterie.federation.aggregation import FederationState
 from coterie.federation.frozen_weights import differing
@@ -92,6 +93,7 @@ class FederatedRun:
             strategy=describe_strategy(owner.settings, owner.trainer.uploads.pack),
             until=owner.job.until,
             batch=owner.job.batch,
+            offers=RunOffer.of(owner.job).describe(),
             **link.open(run.folder, parties),
         )
         if saved is not None:

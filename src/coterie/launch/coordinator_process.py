@@ -22,13 +22,13 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 
-from coterie.config import user_code as code
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.files.backup import BackupProvider
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.coordinator.files.models import ModelProvider
+from coterie.coordinator.files.offer import RunOffer
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.ranks.coordinator import RanksCoordinator
 from coterie.coordinator.ranks.relaunch import EarlyOutput, has_trained, relaunch_event
@@ -98,6 +98,7 @@ class CoordinatorProcess:
         fork_server: ForkServer | None = None,
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
+        self._offer = RunOffer.of(self.job)
         self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
         own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
         self._control_server, self._broker = _open_control_server(
@@ -134,7 +135,7 @@ class CoordinatorProcess:
         run.is_auto_resumed = is_auto_resumed
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
-        run.source_files = _read_code(self.job)
+        run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
@@ -145,7 +146,6 @@ class CoordinatorProcess:
                     self._take_over()
                 else:
                     self._start_run()
-                self._data_source.offer(self.job, self._broker)
                 self._offer_files()
                 self.coordinator.start(time.monotonic())
                 while not self.coordinator.run.is_done:
@@ -193,7 +193,9 @@ class CoordinatorProcess:
             warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
 
     def _offer_files(self) -> None:
-        models = ModelProvider(self._broker, ModelOffer.of(self.job))
+        if self._offer.shares_samples:
+            self._data_source.offer(self.job, self._broker)
+        models = ModelProvider(self._broker, self._offer.models)
         if self.job.agents.remote and self.job.agents.local:  # This machine needs them anyway.
             models.prepare()
         self._backup.serve(self._broker)
@@ -215,6 +217,8 @@ class CoordinatorProcess:
     def _start_run(self) -> None:
         run, endpoint = self.coordinator.run, self._control_server.endpoint
         start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
+        if self.job.agents.remote:
+            start.offers = self._offer.describe()
         self._recorder.start(start, self._resume, self.skipped_warning)
         self._agents.start()
 
@@ -404,11 +408,6 @@ class CoordinatorProcess:
         results = summary(self.coordinator.run)
         results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
         return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
-
-
-def _read_code(job: Job) -> dict[str, str]:
-    sources = code.read_sources(job)
-    return code.check_shippable(sources) if job.agents.ship else sources
 
 
 def _open_control_server(

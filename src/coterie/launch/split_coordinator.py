@@ -11,6 +11,7 @@ from pathlib import Path
 
 from coterie.config.job import Job, load_job
 from coterie.coordinator.files.backup import BackupProvider
+from coterie.coordinator.files.offer import RunOffer
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import CoterieError, JobError
@@ -72,6 +73,7 @@ class _Coordinator:
         self._pool: AgentPool | None = None
         self._ray: RayAgents | None = None
         self._backup = BackupProvider(job, run.folder, run.log) if job.backup_on else None
+        self._offer = RunOffer.of_split_run(job)
         self._joins = Counter[str]()
 
     def stop(self) -> None:
@@ -150,7 +152,7 @@ class _Coordinator:
             speeds=job.agents.speeds,
             job=job,
             listen=before_crash.endpoint if before_crash else job.listen,
-            ships_code=job.agents.ship,
+            files=self._offer,
             keys=load_or_make_keys(self._run.folder, before_crash is None, job.given_keys),
             on_listen=self._on_listen,
             offer={"trains": True},
@@ -169,7 +171,7 @@ class _Coordinator:
         return self._loop.finish(num_rejoined=self._joins.total() - len(self._joins))
 
     def _on_listen(self, endpoint: str, key: JoinKey) -> None:
-        self._loop.log_start(endpoint)
+        self._loop.log_start(endpoint, self._offer.describe() if self._job.agents.remote else ())
         if self._job.engine.kind == "ray":
             key.write(self._run.folder / OWN_KEY_FILE)
             self._ray = RayAgents(self._run.folder, endpoint, self._run.log)

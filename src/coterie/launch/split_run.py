@@ -264,10 +264,11 @@ class SplitLoop:
 
     # -- events -----------------------------------------------------------------------------------
 
-    def log_start(self, endpoint: str) -> None:
+    def log_start(self, endpoint: str, offers: Sequence[str] = ()) -> None:
         """Log the start of the run, with the address at which other machines can join."""
         run, job, resumed = self._run, self._job, self._resumed
         start = replace(self._record.start_event(job.strategy), endpoint=endpoint)
+        start.offers = offers or events.OPTIONAL
         if self.before_crash and resumed is None:
             start.resumed_from, start.resumed_round = "its start", 0
         run.start(start, resumed, self._skipped_warning)

@@ -16,10 +16,10 @@ import psutil
 
 from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
-from coterie.config.language_model import LanguageModelSpec
-from coterie.config.user_code import check_shippable, digests, read_sources
+from coterie.config.user_code import digests
 from coterie.coordinator.files.backup import BackupProvider
-from coterie.coordinator.files.models import ModelOffer, ModelProvider
+from coterie.coordinator.files.models import ModelProvider
+from coterie.coordinator.files.offer import RunOffer
 from coterie.errors import CoterieError
 from coterie.machine.memory_limit import limit_environment
 from coterie.machine.throttle import Throttle, core_quotas, make_throttles
@@ -55,9 +55,8 @@ class PoolSettings:
     speeds: Sequence[float] | None = None
     job: Job | None = None  # Joining machines check the code that it names.
     offer: Mapping[str, Any] = field(default_factory=dict)  # further values for all agents
-    models: ModelOffer | None = None  # that agents may fetch, by default those of the job
+    files: RunOffer = field(default_factory=lambda: RunOffer(""))  # that agents may obtain
     listen: str | None = None
-    ships_code: bool = False
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
     on_listen: Callable[[str, JoinKey], object] = lambda endpoint, key: None
     backup: BackupProvider | None = None
@@ -189,11 +188,8 @@ def _admit(
     settings: PoolSettings, offer: dict[str, Any], pool: AgentPool, call_address: str
 ) -> ReplicaAdmission:
     """Open the pool's port. Without `listen`, only local agents use it, to fetch files."""
-    is_public = settings.listen is not None
-    code = read_sources(settings.job) if settings.job and is_public else {}
-    shipped = check_shippable(code) if settings.ships_code and is_public else {}
-    welcome = Welcome(job=offer, code_digests=digests(code), source_files=shipped)
-    models = settings.models or (_model_offer(settings) if is_public else ModelOffer())
+    files = settings.files
+    welcome = Welcome(job=offer, code_digests=digests(files.code), source_files=files.shipped_code)
 
     def is_taken(name: str) -> bool:
         return name in settings.local_names or name in pool.agents
@@ -202,18 +198,10 @@ def _admit(
     admission = ReplicaAdmission(listen, settings.keys, welcome, call_address, is_taken)
     pool.endpoint = admission.endpoint
     admission.broker.provide(WEIGHT_BLOCKS, pool.offered_block)
-    ModelProvider(admission.broker, models)
+    ModelProvider(admission.broker, files.models)
     if settings.backup is not None:
         settings.backup.serve(admission.broker)
     return admission
-
-
-def _model_offer(settings: PoolSettings) -> ModelOffer:
-    """Agents get only their own layers of a language model, but a backup needs all of it."""
-    job = settings.job
-    if job is None or (isinstance(job.task, LanguageModelSpec) and settings.backup is None):
-        return ModelOffer()
-    return replace(ModelOffer.of(job), needed=())
 
 
 async def _wait_for_local(

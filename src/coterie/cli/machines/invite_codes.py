@@ -14,6 +14,7 @@ from typing import Any
 from coterie.cli.inspection.dashboard import SCREEN_HEADER
 from coterie.cli.output import WriteOutput
 from coterie.config.job import Job
+from coterie.coordinator.files.offer import offer_lines
 from coterie.errors import JoinError
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.log.event_text import EventCallback
@@ -80,7 +81,7 @@ def inviting(
             )
             with suppress(JoinError):  # The run has already ended, and has removed its keys.
                 inviter = _make_inviter(job, Path(event["folder"]), printer.tell)
-                write_output(None, _describe_sharing(job))
+                write_output(None, offer_lines(event.get("offers", ())) + _describe_sharing(job))
                 server.start(inviter, at, printer.show)
         elif event["kind"] == "agent" and inviter is not None:
             inviter.skip_guest(event["member"])
@@ -97,7 +98,7 @@ def _describe_sharing(job: Job) -> list[str]:
         files = ", ".join(read_sources(Terms.of(job).job_at(job.root)))
         return [f"Each guest needs its own code, and a copy of {files}."] if files else []
     if job.share_data:
-        return ["Machines that lack the data will receive samples. --no-share-data prevents that."]
+        return ["To keep the samples on this machine, pass --no-share-data."]
     return ["Each machine needs its own copy of the data, because `share_data` is off."]
 
 

@@ -238,7 +238,7 @@ def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
         offer={"model": name, "task": source.task, "limits": asdict(options.limits)},
     )
     if invitation:
-        pool = replace(invitation.extend(pool), models=invitation.model_offer(name))
+        pool = invitation.extend(pool, invitation.model_offer(name))
     open_pool = partial(open_replicas, pool, session.report, session.tell, invitation)
     run_front(session, name, open_pool, has_single_replica=options.replicas == 1 and not invitation)
 
@@ -307,7 +307,8 @@ def invite(session: ServeSession, source: sources.Source, role: str) -> Invitati
         ]
         _show_how_to_join(session, reachable_endpoint(endpoint), key, lines)
 
-    invitation = Invitation(options.listen, source, options.step, options.ship, show)
+    tell = partial(session.write_output, None)
+    invitation = Invitation(options.listen, source, options.step, options.ship, show, tell=tell)
     return replace(invitation, keys=read_key_files(options.keys)[0]) if options.keys else invitation
 
 

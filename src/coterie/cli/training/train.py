@@ -348,7 +348,9 @@ def showing_how_to_join(
 
     def show(event: dict[str, Any]) -> None:
         if event["kind"] == "run" and (job.agents.remote or job.federation):
-            write_output(None, key_instructions(event, job))
+            from coterie.coordinator.files.offer import offer_lines
+
+            write_output(None, offer_lines(event.get("offers", ())) + key_instructions(event, job))
         on_screen(event)
 
     return nullcontext(show)

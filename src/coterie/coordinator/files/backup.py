@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from coterie.config.data_paths import data_paths
 from coterie.config.job import Job
+from coterie.coordinator.files.offer import RunOffer
 from coterie.data.images import list_images
 from coterie.data.sources import DataSource
 from coterie.errors import CheckpointError, CoterieError
@@ -38,7 +38,8 @@ class BackupProvider:
     """Serves the run's files to the backup machine. Only `tick` and `finish` write to the log."""
 
     def __init__(self, job: Job, run_folder: Path, log: events.Log) -> None:
-        self._job, self._folder, self._log, self._name = job, run_folder, log, str(job.backup_on)
+        self._offer, self._root = RunOffer.of(job), job.root
+        self._folder, self._log, self._name = run_folder, log, str(self._offer.backup_on)
         self._blocks = BlockServer()
         self._phase: Literal["training", "ending", "ended"] = "training"
         self._logged_round = -math.inf
@@ -49,7 +50,7 @@ class BackupProvider:
 
     def serve(self, broker: FetchBroker) -> None:
         """Start responding to the backup machine, if the job names one."""
-        if self._job.backup_on is None:
+        if self._offer.backup_on is None:
             return
         handlers: dict[str, Callable[[bytes], bytes]] = {
             messages.BACKUP_STATUS: lambda body: self._status(BackupReport.decode(body)).encode(),
@@ -176,8 +177,8 @@ class BackupProvider:
     def _list_data(self) -> BackupListing:
         files: dict[str, Path] = {}
         names: dict[str, list[str]] = {}
-        for key, own in data_paths(self._job).items() if self._job.share_data else ():
-            source = DataSource.of(own, self._job.root)
+        for key, own in self._offer.backup_data.items():
+            source = DataSource.of(own, self._root)
             if source.is_dir():
                 files |= {f"{key}/{n}": path for n, path in _images_below(source.path).items()}
                 continue

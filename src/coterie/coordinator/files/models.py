@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import os
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources
 from coterie.data.pretrained.model_files import (
+    cached_snapshot,
     download_snapshot,
     has_all_weights,
     holds_model,
@@ -61,6 +63,17 @@ class ModelOffer:
         needed, short = {model.name for model in self.needed}, name.removeprefix("timm/")
         is_timm = name != short and "/" not in short and {short, short.partition(".")[0]} & needed
         return name in needed or name in self.names or bool(is_timm)
+
+    def known_names(self) -> list[str]:
+        """Return the needed models, and the names for which this machine has a model by now."""
+        present = (n for n in sorted(self.names) if self.folder(n) or cached_snapshot(n, None))
+        return list(dict.fromkeys([*(model.name for model in self.needed), *present]))
+
+    def folder(self, name: str) -> Path | None:
+        """Return the folder that a name stands for, if it holds a model or a tokenizer."""
+        path = self.folders.get(name) or Path(os.path.expanduser(name))
+        # A script's paths are relative to the working directory.
+        return next(filter(holds_model, (self.root / path, path)), None)
 
 
 def _strings(value: object) -> Iterator[str]:
@@ -121,7 +134,5 @@ class ModelProvider:
         return ModelListing(files=self._blocks.add(files), commit=commit)
 
     def _own_folder(self, request: ModelRequest) -> Path | None:
-        path = self._offer.folders.get(request.name) or Path(request.name).expanduser()
-        # A script's paths are relative to the working directory.
-        found = next(filter(holds_model, (self._offer.root / path, path)), None)
+        found = self._offer.folder(request.name)
         return found or backup_model(request.name, request.revision, request.with_weights)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -31,7 +31,8 @@ class BaseRun:
         # The agents that the run starts; None means all.
         self.own_agents: Collection[str] | None = None
         self.staging_folder: Path | None = None  # where local agents write large files
-        self.source_files: dict[str, str] = {}  # the user's code, by path
+        self.source_files: Mapping[str, str] = {}  # the user's code, by path
+        self.shipped_files: dict[str, str] = {}  # the part of it that agents are sent
         self.outbox = Outbox()
         self.now_s = self.started_s = self.training_began_s = 0.0
         self.elapsed_before_s = 0.0  # the time before a restart of the coordinator
@@ -68,7 +69,7 @@ class BaseRun:
             job=self.job.model_dump(by_alias=True, mode="json"),
             num_files=num_files,
             code_digests=digests(self.source_files),
-            source_files=self.source_files if self.job.agents.ship else {},
+            source_files=self.shipped_files,
             staging_folder=str(self.staging_folder or "") if self.is_local(name) else "",
         )
 

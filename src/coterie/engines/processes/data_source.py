@@ -15,7 +15,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from coterie.config.job import Job
-from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.errors import TrainingError
 from coterie.machine.child_process import RestartCounter, describe_exit, kill_and_wait
 from coterie.transport.fetch.broker import FetchBroker
@@ -36,9 +35,7 @@ class DataSourceProcess:
         self._is_closed = False
 
     def offer(self, job: Job, broker: FetchBroker) -> None:
-        """Provide the job's samples if its owner has allowed it."""
-        if not job.share_data or isinstance(job.task, ReinforcementSpec):
-            return
+        """Provide the job's samples."""
         if job.script is None:  # A script is run only once an agent asks for one of its datasets.
             self._start()
         broker.provide(SAMPLES_SERVICE, self.respond)

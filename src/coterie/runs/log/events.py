@@ -62,6 +62,8 @@ class Run(Record, kind="run"):
     """The stop conditions of the job."""
     endpoint: str = OPTIONAL
     """The address to which agents or guests connect."""
+    offers: Sequence[str] = OPTIONAL
+    """What machines that join can receive, if the run awaits any."""
     cores: float = OPTIONAL
     """The CPU cores that the coordinator's machine grants."""
     memory_bytes: int = OPTIONAL

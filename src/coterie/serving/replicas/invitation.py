@@ -11,6 +11,7 @@ from coterie.config.data_paths import with_data_below_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.files.models import ModelOffer
+from coterie.coordinator.files.offer import RunOffer, offer_lines
 from coterie.data.pretrained.model_files import ADAPTER_FILE
 from coterie.errors import JobError
 from coterie.serving.loading.source import Source
@@ -33,6 +34,7 @@ class Invitation:
     ships_code: bool
     on_open: Callable[[str, JoinKey], object]
     keys: CoordinatorKeys = field(default_factory=CoordinatorKeys.make)
+    tell: Callable[[list[str]], object] = lambda lines: None  # shows what is offered
 
     def __post_init__(self) -> None:
         is_folder = self.source.is_huggingface
@@ -45,15 +47,17 @@ class Invitation:
                 "that describes it. Remove --listen or --invite."
             )
 
-    def extend(self, pool: PoolSettings) -> PoolSettings:
-        """Let other machines join a pool."""
+    def extend(self, pool: PoolSettings, models: ModelOffer | None = None) -> PoolSettings:
+        """Let other machines join a pool. Replicas need the `models` of `model_offer`."""
+        job = self._job()
+        files = RunOffer.of_server(job, self.ships_code, models)
+
+        def on_listen(endpoint: str, key: JoinKey) -> None:
+            self.tell(offer_lines(files.describe()))
+            self.on_open(endpoint, key)
+
         return replace(
-            pool,
-            job=self._job(),
-            listen=self.listen,
-            ships_code=self.ships_code,
-            keys=self.keys,
-            on_listen=self.on_open,
+            pool, job=job, listen=self.listen, files=files, keys=self.keys, on_listen=on_listen
         )
 
     def _job(self) -> Job | None:
