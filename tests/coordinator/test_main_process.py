@@ -42,15 +42,13 @@ def test_no_plan_leaves_out_the_main_process(start, own_agents, is_slow_from_sta
     assert summary_notes(h.run) == []
 
 
-def test_a_takeover_says_where_the_files_are_and_what_may_be_lost(start):
+def test_a_takeover_says_what_may_be_lost(start):
     h = train(start("a"))
     h.kill("a")
     h.run_to_end()
-    assert "on the machine of b" in h.events_of("main_process", member="b")[0]["text"]
-    state, files = summary_notes(h.run)
+    assert "from a to b" in h.events_of("main_process", member="b")[0]["text"]
+    (state,) = summary_notes(h.run)
     assert "moving average" in state
-    assert "last files on the machine of b" in files
-    assert "Earlier files are on this machine" in files
 
 
 def test_the_role_returns_to_the_users_machine(start):

@@ -33,8 +33,6 @@ def follow_group(run: Run) -> None:
     name = group.members[0]
     if name != progress.main_agent and run.has_begun and progress.ledger.num_issued_steps:
         text = f"The script's main process moves from {progress.main_agent} to {name}."
-        if run.own_agents is None or run.is_remote(name) or run.is_remote(progress.main_agent):
-            text += f" From now on, it writes its files {_place(run, name)}."
         progress.main_moved_round = max(ack.round for ack in run.membership.group_acks.values())
         progress.earlier_main_agents.append(progress.main_agent)
         run.outbox.log(events.MainProcess(member=name, previous=progress.main_agent, text=text))
@@ -56,7 +54,7 @@ def complete_output(run: Run) -> None:
 
 
 def summary_notes(run: Run) -> list[str]:
-    """Say where the script's files are, and what a change of its main process may have cost."""
+    """Say what a change of the script's main process may have cost."""
     name, earlier = run.progress.main_agent, run.progress.earlier_main_agents
     notes = [*run.progress.script_notes]
     if run.job.script is None or not run.has_begun or not name:
@@ -66,10 +64,6 @@ def summary_notes(run: Run) -> list[str]:
         notes.append(f"The script's main process moved from {path}. {LOST_STATE_NOTE}")
     elif run.is_auto_resumed:
         notes.append(f"The script was restarted after a failure. {LOST_STATE_NOTE}")
-    if not all(map(run.is_local, (name, *earlier))):
-        last, *others = dict.fromkeys(_place(run, each) for each in (name, *earlier))
-        before = f" Earlier files are {', and '.join(others)}." if others else ""
-        notes.append(f"The script's main process wrote its last files {last}.{before}")
     if _is_lost(run) or run.progress.main_moved_round >= run.progress.ledger.committed:
         notes.append(
             "The main process was lost or replaced after the last step, so the files that it "
@@ -80,9 +74,3 @@ def summary_notes(run: Run) -> list[str]:
 
 def _is_lost(run: Run) -> bool:
     return run.is_ending and not run.has_final_weights(run.progress.main_agent)
-
-
-def _place(run: Run, name: str) -> str:
-    if run.is_local(name):
-        return "on this machine"
-    return f"on the machine of {name}, relative to the folder in which that agent was started"

@@ -63,6 +63,7 @@ from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
 from coterie.machine.torch_import import reuse_freed_memory
 from coterie.runs.log.event_text import printable
+from coterie.scripts.agent_folder import AgentFolder
 from coterie.scripts.ranks.agent import RankAgent, RankHosting
 from coterie.scripts.ranks.contract import RunAccess
 from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
@@ -126,6 +127,7 @@ class _Joined:
     client: ControlClient
     transports: AgentTransports
     relauncher: Relauncher
+    folder: AgentFolder
 
 
 def join_run(
@@ -191,7 +193,9 @@ def _join_once(
         if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
-        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
+        connect = partial(FetchClient, endpoint, key, name) if forwarder else None
+        folder = AgentFolder(transports.file_sender.staging_folder, connect)
+        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart), folder)
         if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
             return _host_ranks(parsed, joined, forwarder, rest_s), False
         return _train(job, joined, settings, rest_s, learner)
@@ -253,8 +257,8 @@ def _host_ranks(job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[flo
     print(describe_work(job), flush=True)
     access = RunAccess(forwarder, joined.key.text(), joined.hello.name) if forwarder else None
     staging_folder = joined.transports.file_sender.staging_folder
-    hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access)
-    with errors_on_screen(joined.client.send):
+    with errors_on_screen(joined.client.send), joined.folder.for_ranks() as files:
+        hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access, files)
         stop = RankAgent(hosting, joined.client).run()
     joined.relauncher.follow()
     return _checked_end(joined.client, stop.reason)
@@ -293,7 +297,8 @@ def _run_job(
             context = ScriptContext(
                 hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
-            return _run_script(context, joined.relauncher), False
+            watch = partial(joined.folder.watch_script, is_resumed=bool(files))
+            return _run_script(replace(context, watch_files=watch), joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
         worker = _make_worker(learner or _build_learner(job), hello, files, sender)

@@ -29,9 +29,11 @@ from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.models import ModelProvider
 from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.files.script_files import FolderHub
 from coterie.coordinator.main_process import summary_notes
 from coterie.coordinator.ranks.coordinator import RanksCoordinator
 from coterie.coordinator.ranks.relaunch import EarlyOutput, has_trained, relaunch_event
+from coterie.coordinator.ranks.run_state import RanksRun
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.run_report import summary
@@ -82,6 +84,7 @@ from coterie.transport.fetch.broker import FetchBroker
 TICK_S = 0.1
 MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
 HEARTBEAT_S = 2.0
+MAX_FILE_NOTES = 10  # in the summary
 SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
 
 
@@ -110,6 +113,7 @@ class CoordinatorProcess:
             self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         self._resume = resume
+        self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
         self._set_coordinator(after_model_loss, self._past_events)
         if isinstance(self.coordinator.run, Run) and self.job.script is not None:
             restore_division(self.coordinator.run, past_events)
@@ -136,6 +140,13 @@ class CoordinatorProcess:
         run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
         run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
+        if isinstance(self.coordinator, RanksCoordinator):
+            self.coordinator.run.exchange_files = self._hub.exchange
+
+    def _is_folder_idle(self) -> bool:
+        """With shared batches, only the main process sends files, so no other one is disturbed."""
+        run = self.coordinator.run
+        return not isinstance(run, RanksRun) or run.attempt is None or run.is_done
 
     def serve(self) -> int:
         """Run until the end, and return the exit code."""
@@ -159,9 +170,11 @@ class CoordinatorProcess:
                     self._send_heartbeats()
                     self._flush()
                     self._update_backup()
+                    self._hub.tick()
                 self._recorder.await_space()
                 self._finish_backup()
                 self._await_script_exits(wakeup_socket)
+                self._collect_script_files()
             return self._finish()
 
     def _now_s(self) -> float:
@@ -192,7 +205,14 @@ class CoordinatorProcess:
                 show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
             warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
 
+    def _collect_script_files(self) -> None:
+        run = self.coordinator.run
+        if self._offer.shares_written_files and not run.is_model_lost:
+            self._hub.finish(lambda: self._recorder.is_interrupted or bool(run.failure))
+
     def _offer_files(self) -> None:
+        if self._offer.shares_written_files:
+            self._hub.serve(self._broker)
         if self._offer.shares_samples:
             self._data_source.offer(self.job, self._broker)
         models = ModelProvider(self._broker, self._offer.models)
@@ -249,7 +269,7 @@ class CoordinatorProcess:
     def _last_saving_s(self) -> float:
         """Return when a checkpoint was last being received or written."""
         is_saving = self._recorder.is_saving or is_staging(self._run_folder, SAVE_TIMEOUT_S)
-        return time.monotonic() if is_saving else self._last_chunk_s
+        return time.monotonic() if is_saving else max(self._last_chunk_s, self._hub.last_sending_s)
 
     def _handle_requests(self) -> None:
         """Pass on a request to save or to stop, which takes effect at the end of the round."""
@@ -391,6 +411,9 @@ class CoordinatorProcess:
         has_begun = run.has_begun or run.is_auto_resumed or self._past_events
         is_refused = bool(run.failure) and not has_begun
         results = None if is_refused else self._summary()
+        if results and self._hub.notes:
+            notes = () if results.notes is events.OPTIONAL else results.notes
+            results.notes = [*notes, *self._hub.notes[-MAX_FILE_NOTES:]]
         end = recorder.finish(run.stop_reason or run.reached_limit(), results, run.failure)
         if end.exit_code == EXIT_FAILED:
             print(printable(end.summary["error"]), file=sys.stderr)

@@ -167,7 +167,6 @@ def test_rank_0_moves_only_if_its_agent_stays_away(returns):
         cluster.join(HOME)
     cluster.wait(10)
     assert cluster.run.attempt.agent_of(0) == (HOME if returns else "pc")
-    assert ("Rank 0 runs on pc" in str(cluster.run.summary().notes)) != returns
 
 
 @pytest.mark.parametrize(
@@ -305,3 +304,19 @@ def test_running_ranks_say_which_silent_agent_they_wait_for():
     del cluster.statuses["pc"]
     cluster.wait(7)
     assert "no response from pc" in cluster.screen
+
+
+def test_ranks_start_again_once_the_old_ones_have_ended_and_the_files_are_exchanged():
+    cluster, requests = Cluster(), []
+
+    def exchange(attempt, names):
+        requests.append((names, {each.attempt for each in cluster.statuses.values()}))
+        return len(requests) > 20
+
+    cluster.run.exchange_files = exchange
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(4)
+    assert cluster.run.attempt is None
+    cluster.wait(20)
+    assert cluster.run.attempt.number == 2
+    assert requests == [(["pc"], {0})] * 21

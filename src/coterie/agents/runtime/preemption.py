@@ -10,6 +10,7 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Callable
 
 from coterie.errors import EXIT_TERMINATED
 from coterie.transport.control.channel import ControlClient
@@ -19,6 +20,7 @@ REPEAT_S = 1.0  # a broken connection may lose a request
 MAX_SILENCE_S = 10.0  # without a connection; after that, the state is unlikely to be saved
 
 _was_terminated = threading.Event()
+before_leaving: list[Callable[[], None]] = []  # Exit handlers do not run after SIGTERM.
 
 
 def was_terminated() -> bool:
@@ -33,7 +35,11 @@ def leave_on_sigterm(client: ControlClient) -> None:
 
     def leave() -> None:
         wait_for_dismissal(client)
-        os._exit(EXIT_TERMINATED)
+        try:
+            for finish in before_leaving:
+                finish()
+        finally:
+            os._exit(EXIT_TERMINATED)
 
     def on_signal(number: int, frame: object) -> None:
         if not was_terminated():

@@ -24,6 +24,15 @@ from coterie.transport.control.rank_messages import RankOrder, RankSlot
 EARLY_S = 30.0  # Ranks that have trained for no longer than this are cheap to start again.
 
 
+def settle_files(run: RanksRun) -> bool:
+    """Return whether every machine has the files that earlier attempts have written."""
+    if not (run.num_attempts or run.is_resumed):
+        return True
+    others = [name for name in run.statuses if not run.is_local(name)]
+    is_running = any(status.attempt for status in run.statuses.values())
+    return not (others and is_running) and run.exchange_files(run.num_attempts, others)
+
+
 def start_attempt(run: RanksRun, cause: str) -> None:
     """Start all ranks from the newest snapshot. `cause` says why earlier ranks have ended."""
     hosts = rank_hosts(run)
@@ -35,7 +44,7 @@ def start_attempt(run: RanksRun, cause: str) -> None:
     ranks = {name: [slot.rank for slot in order.slots] for name, order in orders.items()}
     run.attempt = Attempt(run.num_attempts, ranks, orders)
     _announce(run, cause)
-    _set_home(run, hosts[0].name)
+    run.home = hosts[0].name
     text = ", ".join(f"{name} runs {_describe_ranks(each)}" for name, each in ranks.items())
     reasons = _reasons(hosts, counts)
     run.outbox.log(events.Ranks(attempt=run.num_attempts, ranks=ranks, text=text, reasons=reasons))
@@ -126,13 +135,6 @@ def _announce(run: RanksRun, cause: str) -> None:
         "has its own batch."
     )
     run.say_once(events.ScriptMode(text=f"{text} {origin}" if run.is_resumed else text))
-
-
-def _set_home(run: RanksRun, name: str) -> None:
-    if name != run.home and not run.is_local(name):
-        run.notes.append(f"Rank 0 runs on {name}, so the files that it saves are on that machine.")
-        run.outbox.log(events.ScriptMode(text=run.notes[-1]))
-    run.home = name
 
 
 def _describe_ranks(ranks: Sequence[int]) -> str:

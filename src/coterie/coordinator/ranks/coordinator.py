@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
-from coterie.coordinator.ranks.attempts import check_memory, start_attempt
+from coterie.coordinator.ranks.attempts import check_memory, settle_files, start_attempt
 from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
 from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
@@ -240,7 +240,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         ):  # This machine may be the one that is offline.
             timeout_s = max(timeout_s, ABSENCE_LIMIT_S)
         if is_ready and states == {Liveness.ALIVE}:
-            if settle_connections(run):
+            if settle_connections(run) and settle_files(run):
                 start_attempt(run, self._cause)
                 self._await_ranks()
         elif not is_ready and silence_s > timeout_s:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from coterie.config.job import Job
@@ -65,6 +65,8 @@ class RanksRun(BaseRun):
         self.attempt: Attempt | None = None  # None while no rank runs
         self.num_attempts = self.num_failures = 0
         self.dials = Dials()
+        # Given an attempt and its remote agents, it returns whether they have the script's files.
+        self.exchange_files: Callable[[int, Collection[str]], bool] = lambda attempt, names: True
         self.home = ""  # the agent of rank 0
         self.rank_bytes: dict[str, int] = {}  # the peak memory of a rank, by type of device
         self.max_ranks: dict[str, int] = {}  # of agents that have run out of memory

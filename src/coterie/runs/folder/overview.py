@@ -15,6 +15,7 @@ from coterie.runs.checkpoints.best_weights import all_scores
 from coterie.runs.folder.backup_folder import BACKUP_MARK, DATA, INCOMING, INPUTS, MODELS, OUTGOING
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES
 from coterie.runs.folder.run_lock import find_user
+from coterie.runs.folder.written_files import remove_records
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_text import json_numbers, run_metrics, text_of
 
@@ -79,6 +80,7 @@ def delete_run(folder: Path) -> list[Path]:
     if folder.is_symlink():
         folder.unlink()
         return []
+    remove_records(folder)
     for path in folder.iterdir():
         if path.is_symlink():
             continue

@@ -22,6 +22,7 @@ from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
 from coterie.runs.folder.backup_folder import release_backup
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
 from coterie.runs.folder.run_lock import check_unused, exclusive_use
+from coterie.runs.folder.written_files import remove_records
 from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
 
 Count = Annotated[int, Field(ge=0)]
@@ -142,6 +143,7 @@ def _remove_new_folder(run_folder: Path) -> None:
     entries = list(run_folder.iterdir())
     if any(entry.name == "checkpoints" or entry.suffix == ".safetensors" for entry in entries):
         return
+    remove_records(run_folder)
     for entry in entries:
         if OWN_FILES.fullmatch(entry.name) and entry.is_file() and not entry.is_symlink():
             entry.unlink()

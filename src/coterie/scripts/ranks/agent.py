@@ -30,6 +30,7 @@ from coterie.machine.device_speed import measure_flops
 from coterie.machine.devices import visible_gpus
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.torch_device import empty_cache, used_bytes
+from coterie.runs.folder.written_files import WrittenFiles
 from coterie.runs.log.event_text import printable
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
@@ -64,6 +65,7 @@ class RankHosting:
     rest_ratio: float = 0.0  # see RankSetup
     staging_folder: Path | None = None  # of a local agent
     access: RunAccess | None = None  # of a remote agent
+    files: WrittenFiles | None = None
 
     @property
     def device(self) -> str:
@@ -108,12 +110,15 @@ class RankHosting:
             may_skip=order.may_skip,
             is_restoring=bool(order.restore_files),
             restore_folder=folder / "restore" if order.restore_files and not slot.rank else None,
+            earlier_files=self.files.paths() if self.files else (),
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1
         fields, reports = job.model_dump(by_alias=True, mode="json"), folder / f"{slot.rank}.jsonl"
         return RankSetup(
-            fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio, self.access
+            *(fields, network, snapshots, reports, os.getpid(), self.device, rest_ratio),
+            access=self.access,
+            records_folder=self.files.folder if self.files else None,
         )
 
 

@@ -46,6 +46,7 @@ class SnapshotSettings:
     may_skip: bool = True  # False repeats the finished steps, after `SkippingFailed`
     is_restoring: bool = False
     restore_folder: Path | None = None  # set on rank 0 only
+    earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
 
 
 class RankLink(Protocol):
@@ -92,3 +93,4 @@ class RankSetup:
     device: str = "cpu"
     rest_ratio: float = 0.0  # the pause after a step, relative to the step's CPU time
     access: RunAccess | None = None
+    records_folder: Path | None = None  # see WrittenFiles

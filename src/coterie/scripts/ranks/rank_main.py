@@ -30,6 +30,7 @@ from coterie.machine.torch_device import (
     peak_bytes,
 )
 from coterie.machine.torch_import import reuse_freed_memory
+from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.backend.install import install_backend
 from coterie.scripts.ranks.contract import RankSetup, RunAccess
 from coterie.scripts.ranks.guards import RankGuards
@@ -38,6 +39,7 @@ from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.script_seeds import ScriptSeeds
+from coterie.scripts.write_watcher import WriteWatcher
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable
 from coterie.transport.control.keys import JoinKey
@@ -109,6 +111,8 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     protect_forked_children()
     reuse_freed_memory()
     inherit_backup_models()
+    if setup.records_folder is not None:
+        WriteWatcher(WrittenFiles(Path.cwd(), setup.records_folder)).install()
     install_backend(setup.network)
     RankGuards(job, link).install()
     threading.Thread(target=_report_memory, args=(link, setup.device), daemon=True).start()

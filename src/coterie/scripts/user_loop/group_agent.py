@@ -103,6 +103,8 @@ class ScriptContext:
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
     file_sender: FileSender = field(default_factory=FileSender)
     relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
+    # It is given a function that tells whether this agent runs the main process.
+    watch_files: Callable[[Callable[[], bool]], None] = lambda is_main: None
 
 
 class GroupAgent(ScriptAgent):
@@ -187,12 +189,16 @@ class GroupAgent(ScriptAgent):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
+        self._context.watch_files(self._leads_group)
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             try:
                 yield
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.should_stop
+
+    def _leads_group(self) -> bool:
+        return self._worker is not None and self.name in self._worker.membership.members[:1]
 
     def warn(self, text: str) -> None:
         """Show a warning on the run's screen, once."""

@@ -20,6 +20,7 @@ import safetensors.torch
 import torch
 
 from coterie.machine.atomic_file import atomic_write
+from coterie.scripts.write_watcher import writing
 
 
 class ScriptStatus(Enum):
@@ -49,7 +50,8 @@ class ScriptFiles:
             print(f"coterie: {target} was not written, since this agent missed some training.")
             return
         with atomic_write(path) as partial:
-            save(partial)
+            with writing(partial):
+                save(partial)
             if self._may_write(path):  # an agent that has trained may have saved meanwhile
                 self._own_times_ns[path] = partial.stat().st_mtime_ns
             else:

@@ -90,9 +90,13 @@ class BlockServer:
         """Start serving files, and return their listing."""
         listing = {name: describe(path) for name, path in paths.items()}
         for name, info in listing.items():
-            blocks = split_ranges([ByteRange(paths[name], 0, info.num_bytes)], BLOCK_BYTES)
-            self._blocks.update(zip(map(str.encode, info.blocks), blocks, strict=True))
+            self.add_described(paths[name], info)
         return listing
+
+    def add_described(self, path: Path, info: FileInfo) -> None:
+        """Start serving a file that has been hashed already."""
+        blocks = split_ranges([ByteRange(path, 0, info.num_bytes)], BLOCK_BYTES)
+        self._blocks.update(zip(map(str.encode, info.blocks), blocks, strict=True))
 
     def add_ranges(self, ranges: Sequence[ByteRange]) -> FileInfo:
         """Start serving a file that consists of these ranges, and describe it."""

@@ -1,0 +1,253 @@
+"""Keeps the files that a script writes on any machine, and hands them to the other machines."""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+import shutil
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from coterie.errors import CoterieError
+from coterie.machine.atomic_file import atomic_write
+from coterie.planner.listing import format_names
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.written_files import RECORDS_FOLDER, Record, WrittenFiles, key_of
+from coterie.runs.log import events
+from coterie.runs.log.event_text import printable
+from coterie.transport.fetch import shared_folder as shared
+from coterie.transport.fetch.broker import FetchBroker
+from coterie.transport.fetch.endpoint import FetchError
+from coterie.transport.fetch.files import BLOCK_BYTES, BlockServer, block_hash
+from coterie.transport.fetch.progress import check_free_space
+from coterie.transport.fetch.shared_folder import Entries, Entry, FolderStatus, Verdict
+
+SILENCE_S = 15.0  # after which an agent's files count as lost
+NOTICE_AFTER_S = 5.0
+STOPPED_TIMEOUT_S = 30.0  # for the threads and exit handlers of a script that was stopped
+POLL_S = 0.05
+HOME = "the run's machine"
+
+
+@dataclass
+class _Peer:
+    heard_s: float
+    status: FolderStatus = field(default_factory=FolderStatus)
+    uploads: dict[str, tuple[Entry, set[int]]] = field(default_factory=dict)  # with missing blocks
+    reported: set[str] = field(default_factory=set)  # as lost
+
+
+class FolderHub:
+    """The user's copy of the shared folder. Only the coordinator's thread writes to the log.
+
+    Args:
+        project: The folder against which the script's relative paths resolve.
+        run_folder: The folder that keeps the records.
+        log: Logs an event.
+        is_idle: Returns whether no script on this machine relies on the files that it has written.
+    """
+
+    def __init__(
+        self, project: Path, run_folder: Path, log: events.Log, is_idle: Callable[[], bool]
+    ) -> None:
+        self._files = WrittenFiles(project, run_folder / RECORDS_FOLDER)
+        self._folder = shared.SharedFolder(self._files, HOME, is_hub=True)
+        self._log, self._is_idle = log, is_idle
+        self._peers: dict[str, _Peer] = {}
+        self._blocks, self._lock = BlockServer(), threading.Lock()
+        self._new_notes = deque[str]()
+        self.notes: list[str] = []  # for the summary
+        self._run_id = self._order = ""
+        self._attempt, self._began_s, self._has_notified = -1, 0.0, False
+        self.last_sending_s = -math.inf
+
+    def serve(self, broker: FetchBroker) -> None:
+        """Start responding to agents."""
+        broker.provide(shared.STATUS, self._on_status)
+        broker.provide(shared.OFFERS, self._on_offer)
+        broker.provide(shared.UPLOADS, self._on_block)
+        broker.provide(shared.LISTING, self._on_listing)
+        broker.provide(shared.BLOCKS, lambda agent, block: self._blocks.respond(agent, block))
+
+    def tick(self) -> None:
+        """Log new problems, and the files that silent agents have not sent."""
+        for name, peer in [*self._peers.items()]:
+            if not self._is_present(peer):
+                self._report_loss(name, peer)
+        while self._new_notes:
+            if (text := printable(self._new_notes.popleft())) not in self.notes:
+                self.notes.append(text)
+                self._log(events.RunWarning(text=text))
+
+    def exchange(self, attempt: int, names: Collection[str]) -> bool:
+        """Have agents send their files and then fetch the others'. Return whether they have."""
+        if attempt != self._attempt:
+            self._attempt, self._order = attempt, f"send {secrets.token_hex(4)}"
+            self._begin_wait()
+        peers = {name: self._peers.setdefault(name, _Peer(time.monotonic())) for name in names}
+        late = [name for name, peer in peers.items() if peer.status.done_order != self._order]
+        if awaited := [name for name in late if self._is_present(peers[name])]:
+            self._notify(awaited)
+            return False
+        if self._order.startswith("send"):
+            self._order = self._order.replace("send", "fetch")
+            return self.exchange(attempt, names)
+        for name in late:
+            self._new_notes.append(f"{name} is silent, and may lack some of the script's files.")
+        for name in [*self._peers.keys() - peers.keys()]:
+            self._report_loss(name, self._peers[name])
+        self._attempt, self._order, self._blocks = -1, "", BlockServer()
+        self.tick()
+        return True
+
+    def finish(self, is_stopped: Callable[[], bool]) -> None:
+        """Wait until the agents have sent their last files, and name those that are missing."""
+        self._order = ""
+        self._begin_wait()
+        while awaited := [
+            name
+            for name, peer in [*self._peers.items()]
+            if self._is_present(peer) and (peer.status.may_write or peer.status.unsent)
+        ]:
+            idle_s = time.monotonic() - max(self._began_s, self.last_sending_s)
+            if is_stopped() and idle_s > STOPPED_TIMEOUT_S:
+                break
+            self._notify(awaited)
+            mark_alive()
+            time.sleep(POLL_S)
+        for name, peer in [*self._peers.items()]:
+            self._report_loss(name, peer)
+        self.tick()
+        shutil.rmtree(self._folder.incoming, ignore_errors=True)
+
+    def _is_present(self, peer: _Peer) -> bool:
+        return not peer.status.is_leaving and time.monotonic() - peer.heard_s < SILENCE_S
+
+    def _begin_wait(self) -> None:
+        self._began_s, self._has_notified = time.monotonic(), False
+
+    def _notify(self, names: list[str]) -> None:
+        if not self._has_notified and time.monotonic() > self._began_s + NOTICE_AFTER_S:
+            self._has_notified = True
+            text = f"Waiting for {format_names(names)} to exchange the script's files."
+            self._log(events.ScriptMode(text=text))
+
+    def _report_loss(self, name: str, peer: _Peer) -> None:
+        if unsent := set(peer.status.unsent) - peer.reported:
+            peer.reported |= unsent
+            self._new_notes.append(
+                f"{name} has not sent the newest version of {shared.name_files(unsent)}. Only "
+                f"{peer.status.folder} on its machine has it. To send it, join from that folder "
+                "again, while the run continues or after --resume."
+            )
+
+    # -- requests ---------------------------------------------------------------------------------
+
+    def _on_status(self, agent: str, body: bytes) -> bytes:
+        now_ns, status = time.time_ns(), FolderStatus.decode(body)
+        peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
+        self._new_notes.extend(status.notes)
+        peer.heard_s, peer.status = time.monotonic(), status
+        if status.is_sending:
+            self.last_sending_s = peer.heard_s
+        if gone := peer.reported.difference(status.unsent):
+            peer.reported -= gone
+            self._new_notes.append(f"{agent} has now sent or deleted {shared.name_files(gone)}.")
+        return shared.FolderOrder(run_id=self._id(), now_ns=now_ns, order=self._order).encode()
+
+    def _id(self) -> str:
+        """Return the name under which other machines keep this run's records."""
+        if not self._run_id:
+            self._run_id, path = secrets.token_hex(6), self._files.folder / "id"
+            with suppress(OSError):
+                if not path.exists():
+                    path.parent.mkdir(exist_ok=True)
+                    with atomic_write(path, is_durable=True) as partial:
+                        partial.write_text(self._run_id, "ascii")
+                self._run_id = path.read_text("ascii")
+        return self._run_id
+
+    def _on_offer(self, agent: str, body: bytes) -> bytes:
+        """Judge the offered files. An agent offers a file again once it has uploaded it."""
+        offer, peer = Entries.decode(body), self._peers.setdefault(agent, _Peer(time.monotonic()))
+        with self._lock:
+            self._files.close_abandoned(is_idle=bool(self._order))
+            uploads, peer.uploads = peer.uploads, {}
+            entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
+            complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
+            verdicts = [self._judge(e, peer, complete, offer.is_last_chance) for e in entries]
+            for key in uploads.keys() - peer.uploads.keys():
+                (self._folder.incoming / key).unlink(missing_ok=True)
+            self._new_notes.extend(self._folder.take_notes())
+        return shared.Verdicts(verdicts=verdicts).encode()
+
+    def _judge(
+        self, entry: Entry, peer: _Peer, complete: dict[str, Entry], is_last: bool
+    ) -> Verdict:
+        path = self._folder.incoming / (key := key_of(f"{entry.origin}/{entry.name}"))
+        try:
+            content = None
+            if key in complete and complete[key].info == entry.info:
+                with (content := path).open("r+b") as file:
+                    os.fsync(file.fileno())
+                os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns))
+            verdict = self._folder.receive(entry, content, self._is_idle(), is_last)
+            if verdict == "send":
+                path.parent.mkdir(parents=True, exist_ok=True)
+                check_free_space(path.parent, entry.info.num_bytes, "it", "Free some space.")
+                path.write_bytes(b"")
+                peer.uploads[key] = entry, set(range(len(entry.info.blocks)))
+        except (OSError, CoterieError) as error:
+            self._folder.refuse(entry, getattr(error, "strerror", None) or str(error))
+            return "later"
+        return verdict
+
+    def _on_block(self, agent: str, body: bytes) -> bytes:
+        """Store a block, which follows the key of its file and its number."""
+        key, number, block = body[:32].decode("latin-1"), int.from_bytes(body[32:40]), body[40:]
+        peer = self._peers.get(agent)
+        entry, missing = peer.uploads.get(key, (None, set())) if peer else (None, set())
+        is_listed = entry and entry.info.blocks[number : number + 1] == (block_hash(block),)
+        if entry and is_listed and len(block) == entry.info.block_bytes(number):
+            try:
+                with (self._folder.incoming / key).open("r+b") as file:
+                    file.seek(number * BLOCK_BYTES)
+                    file.write(block)
+            except OSError as error:
+                raise FetchError(f"the run cannot store it: {error.strerror}") from None
+            missing.discard(number)
+        return b""
+
+    def _on_listing(self, agent: str, body: bytes) -> bytes:
+        known, entries = shared.KnownVersions.decode(body).versions, list[Entry]()
+        with self._lock:
+            self._files.close_abandoned(is_idle=bool(self._order))
+            records = self._files.records.all()
+            for record in records.values():
+                if record.state != "moved":
+                    with suppress(OSError):  # The script has just deleted it.
+                        entries += self._list(record, known)
+            gone = (self._files.exchanged.all().keys() - records.keys()) & known.keys()
+            gone = {name for name in gone if not os.path.lexists(self._files.project / name)}
+            entries += [Entry(name=name, state="deleted") for name in gone]
+            folders = {f"{each.as_posix()}/" for name in gone for each in Path(name).parents}
+            entries += [Entry(name=name, state="moved") for name in folders & records.keys()]
+            self._new_notes.extend(self._folder.take_notes())
+        return Entries(entries=entries).encode()
+
+    def _list(self, record: Record, known: dict[str, str]) -> list[Entry]:
+        name, path = record.name, self._files.project / record.name
+        if not os.path.lexists(path):
+            return [Entry(name=name, state="missing")] if name in known else []
+        if known.get(name) == record.version or not (entry := self._folder.describe(record)):
+            return []
+        if entry.state != "link":
+            self._blocks.add_described(path, entry.info)
+        self._files.exchanged.put(record)
+        return [entry.model_copy(update={"origin": entry.origin or HOME})]

@@ -1,0 +1,202 @@
+"""Records which files a run's script has written below one machine's project folder.
+
+Each file has a small record of its own, so that processes need no lock and a long run does not
+accumulate entries. A record vouches for a file only while its size and modification time match.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import os
+import re
+import secrets
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+import psutil
+
+from coterie.machine.atomic_file import atomic_write
+from coterie.runs.folder.find_run import OWN_FILES
+
+RECORDS_FOLDER = "script-files"  # in the run folder
+JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
+SET_ASIDE = "set-aside"
+UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packages", re.IGNORECASE)
+VIRTUAL_ENVIRONMENT_MARKS, RUN_MARKS = ("pyvenv.cfg", "conda-meta"), (".in-use", ".backup")
+# A script's own output folder may happen to be the run folder, so only these entries are left out.
+RUN_ENTRIES = re.compile(rf"\..*|checkpoints|{RECORDS_FOLDER}|earlier-files|backup-inputs", re.I)
+
+# A `withheld` file stays on its machine. A `moved` folder was renamed, or deleted without a target.
+State = Literal["open", "finished", "unfinished", "link", "withheld", "moved"]
+
+
+@dataclass(frozen=True)
+class Record:
+    """The last change that the run has made to a file."""
+
+    name: str  # relative to the project folder; that of a folder ends with a slash
+    state: State
+    stamp: str = ""  # of the file; while it is open, from before the change
+    version: str = ""  # is the same on all machines
+    written_ns: int = 0  # by this machine's clock; 0 if another agent was the main process
+    origin: str = ""  # the agent that has sent the file, or "" if it was written here
+    target: str = ""  # of a link or a renamed folder
+    reason: str = ""  # why it is withheld
+    pid: int = 0  # of the process that has it open
+    was_finished: bool = False  # before it was opened
+
+
+def stamp_of(path: str | Path) -> str:
+    """Return a file's size and modification time, or "" if it does not exist."""
+    try:
+        status = os.lstat(path)
+    except OSError:
+        return ""
+    return f"{status.st_size} {status.st_mtime_ns}"
+
+
+def new_record(name: str, state: State, stamp: str = "", target: str = "") -> Record:
+    """Describe a change that takes place now."""
+    return Record(name, state, stamp, secrets.token_hex(8), time.time_ns(), target=target)
+
+
+def key_of(name: str) -> str:
+    """Return a file name that stands for any path."""
+    return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+def remove_records(run_folder: Path) -> None:
+    """Delete the records of a run. The files that were set aside stay."""
+    if not (folder := run_folder / RECORDS_FOLDER).is_symlink():
+        for name in ("written", "exchanged", "incoming"):
+            shutil.rmtree(folder / name, ignore_errors=True)
+        with suppress(OSError):
+            (folder / "id").unlink(missing_ok=True)
+            folder.rmdir()
+
+
+class RecordStore:
+    """A folder with one record for each name."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._cache: dict[tuple[str, int, int], Record | None] = {}
+
+    def get(self, name: str) -> Record | None:
+        """Return the record of a name, if it has one."""
+        return _read(self._folder / key_of(name))
+
+    def put(self, record: Record) -> None:
+        """Add or replace a record."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        with atomic_write(self._folder / key_of(record.name)) as partial:
+            partial.write_bytes(json.dumps(vars(record)).encode())
+
+    def drop(self, name: str) -> None:
+        """Remove the record of a name, if it has one."""
+        (self._folder / key_of(name)).unlink(missing_ok=True)
+
+    def all(self) -> dict[str, Record]:
+        """Return all records by name. Only those that have changed are read again."""
+        earlier, found, began_ns = self._cache, {}, time.time_ns()
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self._folder) as entries:
+            for entry in (each for each in entries if not each.name.startswith(".")):
+                with suppress(OSError):
+                    key = entry.name, entry.inode(), entry.stat().st_mtime_ns
+                    found[key] = earlier.get(key) or _read(Path(entry.path))
+        # File times are coarse, so a recent record may change without getting a new one.
+        self._cache = {key: each for key, each in found.items() if key[2] < began_ns - 2e9}
+        return {record.name: record for record in found.values() if record}
+
+
+def _read(path: Path) -> Record | None:
+    try:
+        return Record(**json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError):  # A power failure may leave an empty record.
+        return None
+
+
+class WrittenFiles:
+    """The files that one run has written below a project folder."""
+
+    def __init__(self, project: Path, folder: Path) -> None:
+        self.project, self.folder = project.resolve(), folder.resolve()
+        self.records = RecordStore(self.folder / "written")
+        # A name that is here without a record is that of a deleted file.
+        self.exchanged = RecordStore(self.folder / "exchanged")
+        self._remembered: list[Record] = []
+
+    def is_watched(self, name: str) -> bool:
+        """Return whether a file is outside of caches, virtual environments and a run's files."""
+        folder, parts = self.project, name.split("/")
+        for part, child in itertools.pairwise(parts):
+            folder /= part
+            is_own = OWN_FILES.fullmatch(child) or RUN_ENTRIES.fullmatch(child)
+            marks = (*VIRTUAL_ENVIRONMENT_MARKS, *(RUN_MARKS if is_own else ()))
+            if UNWATCHED.fullmatch(part) or any(os.path.lexists(folder / each) for each in marks):
+                return False
+        return True
+
+    def own(self, name: str) -> Record | None:
+        """Return a file's record if the run has written its present content."""
+        record, path = self.records.get(name), self.project / name
+        if record is None or record.state in ("withheld", "moved"):
+            return None
+        if record.state == "link":
+            is_same = os.path.realpath(path) == os.path.realpath(self.project / record.target)
+            return record if os.path.islink(path) and is_same else None
+        return record if record.state == "open" or record.stamp == stamp_of(path) else None
+
+    def close(self, record: Record, is_finished: bool, is_new: bool = False) -> Record | None:
+        """Record that an open file is no longer being written, and return its new record."""
+        path = self.project / record.name
+        for _ in range(3):  # Another rank may be writing the same file.
+            stamp = stamp_of(path)
+            if stamp and (is_new or stamp != record.stamp):
+                closed = new_record(record.name, "finished" if is_finished else "unfinished", stamp)
+            elif stamp and record.version:
+                closed = replace(record, state="finished" if record.was_finished else "unfinished")
+            else:
+                self.records.drop(record.name)
+                return None
+            self.records.put(closed)
+            if stamp_of(path) == stamp:
+                break
+        return closed
+
+    def close_abandoned(self, is_idle: bool) -> None:
+        """Close the records of killed processes. `is_idle` says that no script is running."""
+        for record in self.records.all().values():
+            is_over = record.state == "open" and (is_idle or not psutil.pid_exists(record.pid))
+            if is_over and self.records.get(record.name) == record:
+                closed = self.close(record, is_finished=False)
+                if closed and closed.version != record.version:
+                    self.records.put(replace(closed, written_ns=int(closed.stamp.split()[1])))
+
+    def remember(self) -> None:
+        """Note the present files, before an attempt that may delete them."""
+        self._remembered = [each for each in self.records.all().values() if each.version]
+
+    def reclaim(self) -> None:
+        """Record the remembered files that Coterie has put back after the script deleted them."""
+        for record in self._remembered:
+            is_back = record.state != "open" and record.stamp == stamp_of(
+                self.project / record.name
+            )
+            if is_back and record.stamp and self.records.get(record.name) is None:
+                self.records.put(new_record(record.name, record.state, record.stamp))
+
+    def paths(self) -> tuple[str, ...]:
+        """Return the absolute paths of the existing files that the run has changed."""
+        return tuple(
+            str(path)
+            for name, record in sorted(self.records.all().items())
+            if record.state != "moved" and (stamp := stamp_of(path := self.project / name))
+            if record.state != "withheld" or (stamp != record.stamp and not path.is_dir())
+        )

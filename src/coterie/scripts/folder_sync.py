@@ -1,0 +1,321 @@
+"""Exchanges the files that a script writes between a joined machine and the run's machine.
+
+One thread reports to the run, so that it hears from this agent while the other moves files.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
+
+from coterie.errors import CoterieError
+from coterie.machine.byte_ranges import ByteRange
+from coterie.runs.folder.run_lock import exclusive_use
+from coterie.runs.folder.written_files import JOINED_FOLDER, Record, WrittenFiles, key_of, stamp_of
+from coterie.scripts.write_watcher import unwatched
+from coterie.transport.fetch import shared_folder as shared
+from coterie.transport.fetch.client import FetchClient
+from coterie.transport.fetch.download import Download
+from coterie.transport.fetch.endpoint import ProviderUnavailable
+from coterie.transport.fetch.files import BLOCK_BYTES, block_hash, describe
+from coterie.transport.fetch.shared_folder import Entries, Entry, FolderOrder, FolderStatus
+
+POLL_S = 0.25
+ABSENCE_S = 15.0  # of the run, after which a transfer is given up until the next try
+RETRY_S = 3.0  # after the run has put off a file; it doubles each time
+MAX_OPEN_BLOCKS, MAX_OFFERED, MAX_ANNOUNCED = 16, 200, 1000
+
+
+class FolderSync:
+    """Sends finished files as they appear, and fetches the others' files when that is due.
+
+    With shared batches, `is_main` returns whether this agent runs the main process.
+    """
+
+    def __init__(
+        self, client: FetchClient, project: Path, is_main: Callable[[], bool] | None = None
+    ) -> None:
+        self._client, self._clock_offset_ns, self._order = client, 0, ""
+        run_id = self._report(FolderStatus(), wait_s=None).run_id
+        self.files = WrittenFiles(project, project / JOINED_FOLDER / run_id)
+        self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
+        self.is_main = is_main
+        self._has_been_main = self._is_current = self._is_sending = False
+        self._done_order, self._notes = "", deque[str]()
+        self._retries: dict[str, tuple[float, float]] = {}  # by version: the time and the delay
+        self._lock, self._closing, self._closed = threading.RLock(), threading.Lock(), False
+        self._left = threading.Event()
+        self._threads = [
+            threading.Thread(target=self._repeat, args=(step,), name="script files", daemon=True)
+            for step in (self.report, self.work)
+        ]
+
+    def start(self) -> None:
+        """Start exchanging files."""
+        for thread in self._threads:
+            thread.start()
+
+    def catch_up(self) -> None:
+        """If this agent has become the main process, wait until it has its predecessors' files."""
+        if not (self.is_main and self.is_main()):
+            self._is_current = False
+        elif not (self._is_current or self._closed):
+            self._has_been_main = True
+            with self._lock, suppress(ProviderUnavailable):
+                if not self._is_current:
+                    self.fetch()
+            self._is_current = True
+
+    def close(self) -> None:
+        """Send the last files, and leave. Any thread may call it."""
+        with self._closing, unwatched():
+            if self._closed:
+                return
+            self._closed = True
+            with self._lock, suppress(CoterieError, OSError):
+                self.send(is_last=True)
+            self._left.set()
+            with suppress(CoterieError, OSError):
+                if (status := self._status()).may_write or status.notes:
+                    self._report(status, wait_s=2.0)
+            self._client.close()
+            if unsent := shared.name_files(status.unsent):
+                print(f"The run has not received {unsent} in {status.folder}.", flush=True)
+
+    def _repeat(self, step: Callable[[], object]) -> None:
+        with unwatched():
+            while not self._left.is_set():
+                began_s = time.thread_time()
+                with suppress(CoterieError, OSError):  # The next step tries again.
+                    step()
+                self._left.wait(min(2.0, max(POLL_S, 10 * (time.thread_time() - began_s))))
+
+    def report(self) -> None:
+        """Tell the run which files it lacks, and learn what it asks for."""
+        self._report(self._status())
+
+    def work(self) -> None:
+        """Do what the run has asked for, or else send the files that are due."""
+        with self._lock:
+            if self._closed:
+                return
+            self.catch_up()
+            if (order := self._order) in ("", self._done_order):
+                self.send(is_last=False)
+                return
+            self.send(is_last=True)
+            if order.startswith("fetch"):
+                self.fetch()
+            self._done_order = order
+
+    def _status(self) -> FolderStatus:
+        may_write = self.is_main is None or self._has_been_main or self.is_main()
+        done_order = self._done_order  # It is read first, because the notes must precede it.
+        names = [each.name for each in self._unsent() if each.state not in ("moved", "withheld")]
+        return FolderStatus(
+            folder=_unicode(str(self.files.project)),
+            unsent=[*map(_unicode, names[:MAX_ANNOUNCED])] if may_write else [],
+            notes=[*map(_unicode, [*self._notes])],
+            done_order=done_order,
+            may_write=may_write,
+            is_sending=self._is_sending,
+            is_leaving=self._left.is_set(),
+        )
+
+    def _report(self, status: FolderStatus, wait_s: float | None = ABSENCE_S) -> FolderOrder:
+        sent_ns = time.time_ns()
+        response = self._client.request(shared.STATUS, status.encode(), wait_s)
+        order = FolderOrder.decode(response.result())
+        # The offset errs on the late side, so that no file seems older than a later deletion.
+        self._clock_offset_ns, self._order = order.now_ns - sent_ns, order.order
+        with suppress(IndexError):
+            for _ in status.notes:
+                self._notes.popleft()
+        return order
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Wait for the other agents that use this folder, and pass on the notes afterwards."""
+        self.files.folder.mkdir(parents=True, exist_ok=True)
+        if not (ignored := self.files.folder / ".gitignore").exists():
+            ignored.write_text("*\n", "ascii")
+        with ExitStack() as stack, unwatched():
+            while True:
+                with suppress(CoterieError):
+                    stack.enter_context(exclusive_use(self.files.folder))
+                    break
+                time.sleep(POLL_S)
+            self._is_sending = True
+            try:
+                yield
+            finally:
+                self._is_sending = False
+                self._notes.extend(self._folder.take_notes())
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def _unsent(self) -> list[Record]:
+        exchanged = {name: each.version for name, each in self.files.exchanged.all().items()}
+        return [
+            each
+            for name, each in self.files.records.all().items()
+            if not shared.is_hidden(name)
+            if each.state in ("open", "withheld")
+            or (each.written_ns and each.version != exchanged.get(name))
+        ]
+
+    def _due(self, is_last: bool) -> list[Record]:
+        return [
+            each
+            for each in self._unsent()
+            if is_last or each.state not in ("open", "withheld")
+            if is_last or self._retries.get(each.version, (0.0,))[0] <= time.monotonic()
+        ]
+
+    def send(self, is_last: bool) -> None:
+        """Offer the new files. `is_last` says that no script here continues to write."""
+        if self.is_main is not None and not (self._has_been_main or self.is_main()):
+            return
+        self.files.close_abandoned(is_idle=is_last and self.is_main is None)
+        if not (self._due(is_last) or (is_last and self._deleted())):
+            return
+        with self._turn():
+            records = sorted(self._due(is_last), key=lambda each: each.written_ns)
+            last = [each for each in records if each.state in ("link", "moved")]
+            first = [each for each in records if each.state not in ("link", "moved")]
+            is_complete = True
+            for start in range(0, len(first), MAX_OFFERED):
+                is_complete &= self._offer(self._describe(first[start:][:MAX_OFFERED]), is_last)
+            # The run keeps an old checkpoint until the new one has arrived.
+            entries = [*self._describe(last), *self._deleted()]
+            self._offer([each for each in entries if is_complete or each.state == "link"], is_last)
+
+    def _describe(self, records: Sequence[Record]) -> list[Entry]:
+        entries = []
+        for record in records:
+            entry, base = None, self.files.exchanged.get(record.name)
+            try:
+                entry = self._folder.describe(record, self._clock_offset_ns)
+            except OSError as error:
+                if stamp_of(self.files.project / record.name):
+                    self._folder.keep(record.name, f"it cannot be read ({error.strerror})")
+            if entry is None:
+                self._put_off(record.version)
+            else:
+                entries.append(entry.model_copy(update={"base": base.version if base else ""}))
+        return entries
+
+    def _deleted(self) -> list[Entry]:
+        records = self.files.records.all()
+        return [
+            Entry(name=name, state="deleted", base=record.version)
+            for name, record in self.files.exchanged.all().items()
+            if name not in records and not stamp_of(self.files.project / name)
+        ]
+
+    def _offer(self, entries: Sequence[Entry], is_last: bool) -> bool:
+        """Upload what the run wants, and return whether all of that has arrived."""
+        entries, is_complete = shared.in_order(entries), True
+        for may_upload in (True, False):
+            if not entries:
+                break
+            offer = Entries(entries=[*entries], is_last_chance=is_last)
+            response = self._client.request(shared.OFFERS, offer.encode(), ABSENCE_S).result()
+            verdicts, wanted = shared.Verdicts.decode(response).verdicts, []
+            for entry, verdict in zip(entries, verdicts, strict=False):
+                if verdict == "done" and entry.state == "deleted":
+                    self.files.exchanged.drop(entry.name)
+                elif verdict == "done":
+                    self.files.exchanged.put(Record(entry.name, "finished", version=entry.version))
+                elif verdict == "send" and may_upload:
+                    wanted.append(entry)
+                else:
+                    self._put_off(entry.version)
+                    is_complete &= verdict == "later" and not is_last
+            self._upload(entries := wanted)
+        return is_complete
+
+    def _put_off(self, version: str) -> None:
+        delay_s = 2 * self._retries.get(version, (0.0, RETRY_S / 2))[1]
+        self._retries[version] = time.monotonic() + delay_s, delay_s
+
+    def _upload(self, entries: Sequence[Entry]) -> None:
+        responses = deque[Future[bytes]]()
+        for entry in entries:
+            key, path = key_of(f"{self._client.name}/{entry.name}"), self.files.project / entry.name
+            with suppress(OSError):
+                for number, listed in enumerate(entry.info.blocks):
+                    # Windows cannot replace an open file, so it is not kept open while waiting.
+                    block = ByteRange(path, number * BLOCK_BYTES, entry.info.block_bytes(number))
+                    if block_hash(data := block.read()) != listed:
+                        break  # The script is writing the next version.
+                    body = key.encode() + number.to_bytes(8) + data
+                    responses.append(self._client.request(shared.UPLOADS, body, ABSENCE_S))
+                    if len(responses) > MAX_OPEN_BLOCKS:
+                        _await_block(responses.popleft())
+        for response in responses:
+            _await_block(response)
+
+    # -- fetching ---------------------------------------------------------------------------------
+
+    def fetch(self) -> None:
+        """Bring this folder up to date with that of the run's machine."""
+        own = filter(None, map(self.files.own, self.files.records.all()))
+        versions = {each.name: each.version for each in own if _unicode(each.name) == each.name}
+        request = shared.KnownVersions(versions=versions).encode()
+        listing = Entries.decode(self._client.request(shared.LISTING, request, ABSENCE_S).result())
+        entries = [
+            each.model_copy(update={"written_ns": max(1, each.written_ns - self._clock_offset_ns)})
+            for each in shared.in_order(listing.entries)
+        ]
+        try:
+            with self._turn() if entries else nullcontext():
+                self._receive(entries)
+        except OSError as error:
+            for entry in entries:
+                self._folder.refuse(entry, error.strerror or str(error))
+            self._notes.extend(self._folder.take_notes())
+
+    def _receive(self, entries: Sequence[Entry]) -> None:
+        folder = self._folder
+        files = [each for each in entries if each.state in ("finished", "unfinished")]
+        wanted = [each for each in files if folder.receive(each, None, True, False) == "send"]
+        download = Download(
+            lambda block: self._client.request(shared.BLOCKS, block, ABSENCE_S),
+            *(folder.incoming, "the script's files", "Free some space."),
+        )
+        problem = ""
+        try:
+            if wanted:
+                download.run({key_of(each.name): each.info for each in wanted})
+        except ProviderUnavailable:
+            raise
+        except CoterieError as error:
+            problem = str(error)
+        for entry in wanted:
+            content = folder.incoming / key_of(entry.name)
+            if not problem or (content.is_file() and describe(content) == entry.info):
+                os.utime(content, ns=(entry.mtime_ns, entry.mtime_ns))
+                folder.receive(entry, content, True, False)
+            else:
+                folder.refuse(entry, problem)
+        for entry in () if problem else entries[len(files) :]:
+            folder.receive(entry, None, True, False)
+        shutil.rmtree(folder.incoming, ignore_errors=True)
+
+
+def _await_block(response: Future[bytes]) -> None:
+    """Wait for an upload. A block that the run could not store makes it ask for the file again."""
+    if isinstance(error := response.exception(), ProviderUnavailable):
+        raise error
+
+
+def _unicode(text: str) -> str:
+    return text.encode(errors="replace").decode()

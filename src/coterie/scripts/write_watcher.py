@@ -1,0 +1,399 @@
+"""Observes which files a script's process writes, renames and deletes.
+
+Audit events announce each change, but not its end. That is known from the `close` of a file object,
+from the return of a native writer, or else from the process's list of open files.
+"""
+
+from __future__ import annotations
+
+import atexit
+import builtins
+import functools
+import io
+import os
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from coterie.machine.import_hooks import after_import
+from coterie.machine.open_files import flush_open_files
+from coterie.runs.folder.written_files import Record, WrittenFiles, new_record, stamp_of
+
+MAX_FILES = 10_000  # in one folder and its subfolders
+POLL_S = 0.5
+CHANGED = "the script has changed a file that the run did not create"
+OUTSIDE = "a symbolic link leads out of the project folder"
+CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
+# The module and the function of each native writer, whose second argument is the path.
+NATIVE_WRITERS = (
+    *(("torch", "save"), ("torch.jit", "save"), ("torch.export", "save")),
+    *(("safetensors.torch", "serialize_file"), ("safetensors.numpy", "serialize_file")),
+)
+
+
+class _ThreadState(threading.local):
+    is_ignored = False
+    opened: list[_Write] | None = None  # by the current call of `open`
+    has_opener = False
+
+
+_thread = _ThreadState()
+_watchers: list[WriteWatcher] = []
+
+
+@contextmanager
+def unwatched() -> Iterator[None]:
+    """Keep this thread's own changes from counting as the script's."""
+    was_ignored, _thread.is_ignored = _thread.is_ignored, True
+    try:
+        yield
+    finally:
+        _thread.is_ignored = was_ignored
+
+
+@contextmanager
+def writing(path: object) -> Iterator[None]:
+    """Tell the process's watcher that native code writes a whole file within the block."""
+    with _watchers[-1].writing(path) if _watchers else nullcontext():
+        yield
+
+
+@dataclass(eq=False)
+class _Write:
+    record: Record
+    is_new: bool  # whether the file was truncated
+    error: BaseException | None  # which was being handled when the write began
+    began_s: float
+    pid: int
+    is_followed: bool = False  # whether its end will be reported
+
+
+class WriteWatcher:
+    """Keeps the records of the files that this process and its forks write.
+
+    Args:
+        files: The records.
+        is_main: Returns whether other machines should get what is written now.
+        before_access: Is called before the script opens or lists something in the project folder.
+    """
+
+    def __init__(
+        self,
+        files: WrittenFiles,
+        is_main: Callable[[], bool] = lambda: True,
+        before_access: Callable[[], None] | None = None,
+    ) -> None:
+        self._files, self._is_main, self._before_access = files, is_main, before_access
+        self._prefix = os.path.join(files.project, "")
+        self._writes: list[_Write] = []
+        self._created: dict[str, None] = {}  # the newest absolute paths, also outside the project
+        self._counts, self._crowded = Counter[Path](), set[Path]()
+        self._poller: threading.Thread | None = None
+        self._handlers: dict[str, Callable[..., object]] = {
+            "open": self._on_open,
+            "os.rename": self._on_rename,
+            "os.link": functools.partial(self._on_rename, keeps_source=True),
+            "os.symlink": self._on_symlink,
+            **dict.fromkeys(("os.remove", "shutil.rmtree"), self._on_remove),
+            **dict.fromkeys(("os.utime", "os.truncate"), self._on_touch),
+            **dict.fromkeys(("os.listdir", "os.scandir"), self._on_access),
+        }
+
+    def install(self) -> None:
+        """Watch the rest of the process, including the exit handlers that are added later."""
+        handlers = self._handlers
+
+        def audit(event: str, args: tuple[Any, ...]) -> None:
+            if event in handlers and not _thread.is_ignored:
+                with unwatched(), suppress(OSError, ValueError):
+                    handlers[event](*args)
+
+        sys.addaudithook(audit)
+        builtins.open = io.open = _Open(io.open, self._open)  # type: ignore[assignment]
+        for module, name in NATIVE_WRITERS:
+            after_import(module, functools.partial(self._wrap_writer, name))
+        after_import("torch.jit", lambda jit: self._wrap_writer("save", jit.RecursiveScriptModule))
+        atexit.register(self.finish)
+        _watchers.append(self)
+
+    def finish(self) -> None:
+        """Count the files that are still open as finished, because the script has ended."""
+        if writes := [each for each in self._writes if each.pid == os.getpid()]:
+            flush_open_files()
+        with unwatched(), suppress(OSError):
+            for write in writes:
+                self._record_end(write, is_finished=True)
+
+    @contextmanager
+    def writing(self, path: object) -> Iterator[None]:
+        """Follow native code that writes a whole file within the block."""
+        write = None
+        if not _thread.is_ignored:
+            with unwatched(), suppress(OSError, ValueError):
+                self._on_access(path)
+                if write := self._begin(path, truncates=True):
+                    write.is_followed = True
+        try:
+            yield
+        except BaseException:
+            self._end(write, has_failed=True)
+            raise
+        self._end(write)
+
+    # -- the beginning and the end of a write -----------------------------------------------------
+
+    def _wrap_writer(self, name: str, owner: Any) -> None:
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def save(*args: Any, **options: Any) -> Any:
+            with self.writing(args[1] if len(args) > 1 else options.get("f")):
+                return original(*args, **options)
+
+        setattr(owner, name, save)
+
+    def _open(self, original: Any, file: Any, *args: Any, **options: Any) -> Any:
+        if _thread.is_ignored:
+            return original(file, *args, **options)
+        outer, writes = (_thread.opened, _thread.has_opener), list[_Write]()
+        _thread.opened, _thread.has_opener = writes, bool(options.get("opener"))
+        try:
+            opened = original(file, *args, **options)
+        except BaseException:
+            for write in writes:
+                self._end(write, has_failed=True)
+            raise
+        finally:
+            _thread.opened, _thread.has_opener = outer
+        if writes:
+            self._end_on_close(opened, writes)
+        return opened
+
+    def _end_on_close(self, file: Any, writes: list[_Write]) -> None:
+        buffer = getattr(file, "buffer", file)
+        raw = getattr(buffer, "raw", buffer)
+
+        def close() -> None:
+            vars(raw).pop("close", None)
+            try:
+                raw.close()
+            finally:
+                with suppress(Exception):  # The interpreter may be shutting down.
+                    error = sys.exception()
+                    for write in writes:
+                        is_raised = error not in (None, write.error)
+                        self._end(write, is_raised and not isinstance(error, SystemExit))
+
+        raw.close = close
+
+    def _on_open(self, path: object, mode: str | None, flags: int) -> None:
+        self._on_access(path)
+        # An opener may choose another path and other flags, and raises an event of its own.
+        if not flags & (os.O_WRONLY | os.O_RDWR) or (mode and _thread.has_opener):
+            return
+        if flags & os.O_EXCL and os.path.lexists(_absolute(path)):
+            return
+        if write := self._begin(path, truncates=bool(flags & os.O_TRUNC)):
+            if _thread.opened is None:
+                self._start_polling()
+            else:
+                write.is_followed = True
+                _thread.opened.append(write)
+
+    def _on_touch(self, path: object, *_: object) -> None:
+        record = self._files.own(self._name(os.path.realpath(_absolute(path))))
+        if record and record.state != "open" and self._begin(path, truncates=False):
+            self._start_polling()
+
+    def _on_access(self, path: object) -> None:
+        if self._before_access and f"{_absolute(path)}{os.sep}".startswith(self._prefix):
+            self._before_access()
+
+    def _begin(self, file: object, truncates: bool) -> _Write | None:
+        given = _absolute(file)
+        path = os.path.realpath(given)
+        if not given or (os.path.exists(path) and not os.path.isfile(path)):
+            return None
+        stamp, name = stamp_of(path), self._name(path)
+        own = self._files.own(name) if name else None
+        if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
+            self._note_created(path)
+        if not name:
+            if not path.startswith(self._prefix) and (name := self._name(given)):
+                self._withhold(name, OUTSIDE, stamp)
+            return None
+        if not is_own:
+            self._withhold(name, CHANGED, stamp)
+            return None
+        if not self._has_room(name):
+            return None
+        record = own or Record(name, "open", stamp)
+        was_finished = record.state == "finished" or (
+            record.state == "open" and record.was_finished
+        )
+        record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
+        self._files.records.put(record)
+        write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
+        self._writes.append(write)
+        return write
+
+    def _end(self, write: _Write | None, has_failed: bool = False) -> None:
+        if write is not None and write.pid == os.getpid():
+            with unwatched(), suppress(OSError, ValueError):
+                self._writes.remove(write)
+                if all(each.record.name != write.record.name for each in self._writes):
+                    self._record_end(write, not has_failed)
+
+    def _record_end(self, write: _Write, is_finished: bool) -> None:
+        is_new = write.is_new and write.is_followed and is_finished
+        closed = self._files.close(write.record, is_finished, is_new)
+        if closed and closed.version != write.record.version and not self._is_main():
+            self._files.records.put(replace(closed, written_ns=0))
+
+    def _start_polling(self) -> None:
+        def poll() -> None:
+            while True:
+                time.sleep(POLL_S)
+                self._end_closed(time.monotonic() - POLL_S)
+
+        if self._poller is None or not self._poller.is_alive():
+            self._poller = threading.Thread(target=poll, daemon=True)
+            with suppress(RuntimeError):  # The interpreter is shutting down.
+                self._poller.start()
+
+    def _end_closed(self, before_s: float) -> None:
+        writes = [each for each in self._writes if not each.is_followed and each.began_s < before_s]
+        with unwatched(), suppress(psutil.Error, OSError):
+            paths = {Path(each.path) for each in psutil.Process().open_files()} if writes else ()
+            for write in writes:
+                if self._files.project / write.record.name not in paths:
+                    self._end(write)
+
+    # -- changes of names -------------------------------------------------------------------------
+
+    def _on_rename(self, src: object, dst: object, *fds: int, keeps_source: bool = False) -> None:
+        source, target = _entry(src, *fds[:1]), _entry(dst, *fds[1:])
+        if not (source and target and os.path.lexists(source)) or source == target:
+            return
+        self._on_access(target)
+        self._end_closed(float("inf"))
+        for path in _files_at(source):
+            self._copy_record(path, target + path[len(source) :], keeps_source)
+        if not keeps_source:
+            self._forget(source, self._name(target) or None)
+
+    def _copy_record(self, source: str, target: str, keeps_source: bool) -> None:
+        old_name, name = self._name(source), self._name(target)
+        record = self._files.own(old_name) if old_name else None
+        if record is None and source in self._created:
+            record = new_record(name, "finished", stamp_of(source))
+        if record is not None:
+            self._note_created(target)
+        else:
+            self._created.pop(target, None)
+        if name and record and self._has_room(name):
+            moved = new_record(name, record.state, record.stamp, record.target)
+            written_ns = moved.written_ns * self._is_main()
+            moved = replace(moved, written_ns=written_ns, origin=record.origin, pid=record.pid)
+            self._files.records.put(moved)
+            for write in () if keeps_source else self._writes:
+                if write.record.name == old_name:
+                    write.record = moved
+        elif name and record is None:
+            self._withhold(name, CHANGED, stamp_of(target))
+
+    def _on_symlink(self, src: Any, dst: object, dir_fd: int) -> None:
+        link = _entry(dst, dir_fd)
+        target = self._name(_entry(os.path.join(os.path.dirname(link), os.fsdecode(src))))
+        name = self._name(link)
+        if name and target and not os.path.lexists(link) and self._is_main():
+            self._files.records.put(new_record(name, "link", target=target))
+
+    def _on_remove(self, path: object, dir_fd: int | None = None) -> None:
+        if entry := _entry(path, dir_fd):
+            self._on_access(entry)
+            self._forget(entry, "")
+
+    def _forget(self, path: str, target: str | None) -> None:
+        """Drop the records at a path, which is renamed to `target`, or deleted if that is empty."""
+        for each in _files_at(path):
+            self._created.pop(each, None)
+            if name := self._name(each):
+                self._files.records.drop(name)
+                self._counts.subtract(Path(name).parents)
+        is_folder = os.path.isdir(path) and not os.path.islink(path)
+        if is_folder and target is not None and (name := self._name(path)) and self._is_main():
+            self._files.records.put(new_record(f"{name}/", "moved", target=target))
+
+    # -- which files count ------------------------------------------------------------------------
+
+    def _name(self, path: str) -> str:
+        """Return the name of a path in the project folder, or "" if it is not watched."""
+        name = path[len(self._prefix) :].replace(os.sep, "/")
+        return name if path.startswith(self._prefix) and self._files.is_watched(name) else ""
+
+    def _note_created(self, path: str) -> None:
+        self._created[path] = None
+        if len(self._created) > MAX_FILES:
+            with suppress(RuntimeError, KeyError):  # Another thread has changed the dict.
+                del self._created[next(iter(self._created))]
+
+    def _withhold(self, name: str, reason: str, stamp: str = "") -> None:
+        if (record := self._files.records.get(name)) is None or record.state != "withheld":
+            self._files.records.put(Record(name, "withheld", stamp, reason=reason))
+
+    def _has_room(self, name: str) -> bool:
+        """Count a new file. A crowded folder, such as a dataset, leaves room for the others."""
+        parents = Path(name).parents
+        if self._files.records.get(name) is not None:
+            return True
+        if not self._crowded.isdisjoint(parents):
+            return False
+        self._counts.update(parents)
+        if full := [each for each in parents if self._counts[each] > MAX_FILES][:1]:
+            large = [each for each in parents if self._counts[each] > MAX_FILES / 2]
+            self._crowded.add(folder := (large + full)[0])
+            self._counts.subtract(dict.fromkeys(folder.parents, self._counts[folder]))
+            self._withhold(f"{folder.as_posix()}/", CROWDED)
+        return not full
+
+
+class _Open:
+    """Stands in for `open`. Like a built-in function, it does not bind as a method."""
+
+    def __init__(self, original: Any, call: Callable[..., Any]) -> None:
+        functools.update_wrapper(self, original)
+        self._call, self.__module__ = functools.partial(call, original), "io"
+
+    def __call__(self, file: Any, *args: Any, **options: Any) -> Any:
+        return self._call(file, *args, **options)
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+def _absolute(path: object) -> str:
+    is_named = isinstance(path, str | bytes | os.PathLike)
+    return os.path.abspath(os.fsdecode(path)) if is_named else ""  # type: ignore[arg-type]
+
+
+def _entry(path: object, dir_fd: int | None = None) -> str:
+    """Return the real path of a folder's entry, without following the entry if it is a link."""
+    folder, name = os.path.split(_absolute(path))
+    return os.path.join(os.path.realpath(folder), name) if name and dir_fd in (None, -1) else ""
+
+
+def _files_at(path: str) -> Iterator[str]:
+    if os.path.islink(path) or not os.path.isdir(path):
+        yield path
+    else:
+        for name in os.listdir(path):
+            yield from _files_at(os.path.join(path, name))
