@@ -24,6 +24,7 @@ from tests.support.unchanged_runs import SCRIPTS
 class RecordingLink:
     def __init__(self, folder, stops):
         self.folder, self.is_stop_requested = folder, stops
+        self.is_termination_requested = False
         self._reports = os.open(folder / "reports", os.O_WRONLY | os.O_APPEND)
 
     def record(self, kind, value):
@@ -34,6 +35,9 @@ class RecordingLink:
 
     def report_progress(self, progress):
         self.record("progress", asdict(progress))
+
+    def report_place(self, place):
+        self.record("place", place)
 
     def report_snapshot(self, folder, num_steps, meta):
         shutil.rmtree(self.folder / f"step-{num_steps}", ignore_errors=True)
@@ -60,11 +64,18 @@ class Attempt:
     every_s: float = 1e9
     patience_s: float = PATIENCE_S
     is_followed: bool = True
+    is_restart: bool = False
+    restore_from: str = "auto"
+    known: tuple = ()  # the files that the agent knows from earlier attempts
+    terminates: bool = False
+    began_s: float = 0.0
 
     def run(self, **options):
         self.cwd.mkdir(exist_ok=True)
         self.folder = Path(tempfile.mkdtemp(dir=self.cwd.parent))
         (self.folder / "reports").touch()
+        if self.restore:
+            shutil.copytree(self.restore, self.folder / "restore")
         log = self.folder / "output"
         self.codes = await_exit([fork(log, self._run_rank, rank, options) for rank in (0, 1)], log)
         self.output = log.read_text()
@@ -85,7 +96,12 @@ class Attempt:
     def resumed(self, cwd, **settings):
         """Return an attempt that continues this one in a copy of its files."""
         shutil.copytree(self.cwd, cwd)
-        return Attempt(cwd, self.script, self.newest, **settings)
+        began_s = self.began_s or self.reports("snapshot")[0]["began_s"]
+        return Attempt(cwd, self.script, self.newest, is_restart=True, began_s=began_s, **settings)
+
+    @property
+    def kept(self):
+        return self.folder / "kept" / "attempt"
 
     def _run_rank(self, rank, options):
         store = f"file://{self.folder}/store?rank={rank}&world_size=2"
@@ -96,7 +112,13 @@ class Attempt:
         sys.argv, sys.path[:0] = [str(self.script), json.dumps(options)], [str(SCRIPTS)]
         catch_up.MAX_REPEATED_S, saving.PATIENCE_S = 0 if self.skips else 1e9, self.patience_s
         link = RecordingLink(self.folder, self.stops and not rank)
-        origin = {"is_restoring": bool(self.restore), "restore_folder": [self.restore, None][rank]}
+        origin = {"is_restoring": bool(self.restore), "earlier_since_s": self.began_s}
+        if self.restore and not rank:
+            origin["restore_folder"] = self.folder / "restore"
+        link.is_termination_requested = self.terminates
+        if self.is_restart:
+            origin["earlier_files"] = tuple(str(self.cwd / name) for name in self.known)
+            origin |= {"kept_folder": self.kept, "restore_from": self.restore_from}
         settings = SnapshotSettings(self.folder, self.every_s, self.until or {}, **origin)
         following = following_training(link, settings)
         try:

@@ -65,6 +65,7 @@ __all__ = [
 NonNegativeInt = Annotated[int, Field(strict=True, ge=0)]
 Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 Launcher = Literal["unknown", "python", "maybe-torchrun", "torchrun"]
+RestoreFrom = Literal["auto", "script", "coterie"]
 
 
 class SchedulerRef(CallableRef):
@@ -263,6 +264,10 @@ class Job(JobSection):
     script_mode: Literal["auto", "real-ranks", "shared-batches"] = "auto"
     """Whether a script runs as under `torchrun`, or as if it were alone while agents share its
     batches. `auto` chooses by what the script does. A resumed run keeps its mode."""
+    restore_from: RestoreFrom = "auto"
+    """Whether restarted real ranks continue from what the `script` loads itself, or from the
+    checkpoint of `coterie`, for which the script's earlier files are hidden during its set-up.
+    `auto` follows the script if it has clearly resumed, and stops if that is uncertain."""
     batch: Annotated[int, Field(strict=True, gt=0)]
     """The number of samples in one step, summed over all agents. In a federation, it is the batch
     size of each guest."""

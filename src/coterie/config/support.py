@@ -143,6 +143,7 @@ _SCRIPTS = (
         lambda job: not job.script,
         _setting("ranks", "It sets the world size of a script that was written for torchrun."),
         _setting("script_mode", "It chooses how a script runs."),
+        _setting("restore_from", "It chooses between a script's checkpoint and Coterie's."),
     )
     + _group(
         "real-ranks",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from coterie.agents.files.from_pretrained import using_backup_models
 from coterie.config.installed import check_installed
-from coterie.config.job import Job, Script, parse_job
+from coterie.config.job import Job, Script, load_job, parse_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
@@ -79,7 +79,7 @@ def launch(
     resume_point = find_resume_point(job, resume)
     checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
     job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
-    job = pin_script_mode(job, read_meta(checkpoint_folder)[1] if checkpoint_folder else {})
+    job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
     setups = setups and with_space_versions(setups, job)
     has_shards = is_split(job, checkpoint_folder)
     with (
@@ -98,6 +98,14 @@ def launch(
         train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
         with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
             return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def _resumed_meta(resume: Path | None, checkpoint_folder: Path | None) -> Mapping[str, Any]:
+    if checkpoint_folder is not None:
+        return read_meta(checkpoint_folder)[1]
+    if resume is None:
+        return {}
+    return {"job": load_job(resume / "job.yaml").model_dump(by_alias=True), "has_real_ranks": True}
 
 
 def _announce_device(job: Job) -> None:

@@ -65,7 +65,7 @@ from coterie.runs.checkpoints.staged_files import (
 )
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
-from coterie.runs.folder.run_folder import write_job_file
+from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import audit
@@ -471,8 +471,12 @@ def create_coordinator(
     if past_events and (saved := checkpoint.newest_checkpoint(run_folder)):
         newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
         resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
-    kind = RanksCoordinator if job.has_real_ranks else SeparateCoordinator
-    return kind(job, num_agents, resume, past_events)
+    if not job.has_real_ranks:
+        return SeparateCoordinator(job, num_agents, resume, past_events)
+    ranks = RanksCoordinator(job, num_agents, resume, past_events)
+    ranks.run.first_step_unix_s = first_step_s(run_folder)
+    ranks.run.is_resumed |= ranks.run.first_step_unix_s is not None
+    return ranks
 
 
 def create_agents(
@@ -529,8 +533,9 @@ def main(
     die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # this signal saves the state first
     process = None
     try:
+        has_checkpoint = resume and not resumes_without_checkpoint(Path(resume))
         start_checkpoint, skipped_warning = (
-            checkpoint.load_resumable(Path(resume)) if resume else (None, "")
+            checkpoint.load_resumable(Path(resume)) if has_checkpoint else (None, "")
         )
         past_events = StoredEvents(Path(run_folder) / EVENTS_FILE) if restart_mode else ()
         process = CoordinatorProcess(

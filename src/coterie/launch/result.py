@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import read_meta, shard_files
 from coterie.runs.folder.find_run import find_run
+from coterie.runs.folder.run_folder import resumes_without_checkpoint
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -34,17 +35,21 @@ class RunResult:
 
     @property
     def resume_command(self) -> str:
-        """The shell command that resumes the run, or "" if it has no checkpoint."""
-        if checkpoint.newest_checkpoint(self.folder) is None:
+        """The shell command that resumes the run, or "" if it cannot be resumed."""
+        if not self._can_resume:
             return ""
         job_file, folder = (shlex.quote(str(p)) for p in (self.folder / "job.yaml", self.folder))
         return f"coterie train {job_file} --resume-from {folder}"
 
     @property
     def resume_argument(self) -> str:
-        """The `resume=` argument that resumes the run, or "" if it has no checkpoint."""
+        """The `resume=` argument that resumes the run, or "" if it cannot be resumed."""
+        return f"resume={str(self.folder)!r}" if self._can_resume else ""
+
+    @property
+    def _can_resume(self) -> bool:
         has_checkpoint = checkpoint.newest_checkpoint(self.folder) is not None
-        return f"resume={str(self.folder)!r}" if has_checkpoint else ""
+        return has_checkpoint or resumes_without_checkpoint(self.folder)
 
     def weights(self) -> dict[str, Tensor]:
         """Load the weights of the newest checkpoint of a run with one model.

@@ -11,6 +11,7 @@ from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.rank_messages import (
     RankExit,
     RankOrder,
+    RankPlace,
     RanksSaved,
     RankStatus,
     TrainedSoFar,
@@ -320,3 +321,93 @@ def test_ranks_start_again_once_the_old_ones_have_ended_and_the_files_are_exchan
     cluster.wait(20)
     assert cluster.run.attempt.number == 2
     assert requests == [(["pc"], {0})] * 21
+
+
+STUCK = {1: RankPlace(where="train.py:12 in __getitem__")}
+WAITING = {0: RankPlace(where="train.py:30 in <module>", is_waiting=True)}
+
+
+def stuck_cluster(**progress):
+    cluster = Cluster()
+    cluster.train(5, **progress)
+    cluster.report(HOME, places=WAITING)
+    cluster.report("pc", places=STUCK)
+    return cluster
+
+
+def test_a_stall_names_the_rank_that_the_others_wait_for_and_ends_nothing():
+    cluster = stuck_cluster()
+    cluster.wait(3600)
+    assert "waiting for rank 1 on pc at train.py:12 in __getitem__" in cluster.screen
+    assert "rank 0 on agent-0 at" not in cluster.screen
+    assert (cluster.run.is_done, cluster.run.num_attempts) == (False, 1)
+
+
+def test_an_interrupt_ends_stuck_ranks_but_not_those_that_get_further():
+    cluster = stuck_cluster()
+    cluster.coordinator.stop("interrupted")
+    for work in range(20):
+        cluster.report("pc", places={1: RankPlace(where="train.py:50 in save", work=work)})
+        cluster.wait(10)
+    assert not cluster.run.is_done
+    cluster.wait(30)
+    assert cluster.run.is_done
+    assert "killed without saving" in cluster.screen
+
+
+def test_an_interrupt_waits_for_the_handlers_of_all_ranks():
+    cluster = stuck_cluster(has_handler=True, why_not_restorable="It is sharded.")
+    cluster.coordinator.stop("interrupted")
+    cluster.wait(1)
+    assert all(order.should_terminate for order in cluster.orders.values())
+    cluster.report(HOME, exits={0: RankExit(code=143)})
+    cluster.wait(20)
+    assert not cluster.run.is_done
+    cluster.report("pc", exits={1: DONE})
+    cluster.wait(2)
+    assert cluster.run.is_done
+    assert "has not saved" in cluster.run.summary().notes[-1]
+
+
+def test_a_script_that_ends_because_a_machine_leaves_has_not_finished():
+    cluster = stuck_cluster(has_handler=True, why_not_restorable="It is sharded.")
+    cluster.send("pc", messages.LeaveRequest())
+    cluster.wait(2)
+    assert cluster.orders[HOME].should_terminate
+    assert ("pc", messages.Dismissal()) not in cluster.sent
+    cluster.report(HOME, exits={0: DONE})
+    cluster.report("pc", exits={1: DONE})
+    del cluster.statuses["pc"]
+    cluster.wait(3)
+    assert (cluster.run.is_done, cluster.ranks) == (False, {HOME: [0, 1]})
+
+
+@pytest.mark.parametrize(("origins", "fails"), [("abcdefgh", False), ("aaaaa", True)])
+def test_a_script_that_resumes_itself_gets_further_with_each_new_checkpoint(origins, fails):
+    cluster = Cluster()
+    for origin in origins:
+        if not cluster.run.is_done:
+            cluster.train(5, origin=origin)
+            cluster.report("pc", exits={1: KILLED})
+            cluster.wait(3)
+    assert cluster.run.is_done == fails
+
+
+@pytest.mark.parametrize("has_snapshot", [True, False])
+def test_ranks_that_disagree_fall_back_on_coterie_s_checkpoint_or_stop(has_snapshot):
+    cluster = Cluster()
+    if has_snapshot:
+        cluster.save(5)
+    cluster.report("pc", exits={1: RankExit(code=1, error="They differ.", fault="checkpoint")})
+    cluster.wait(3)
+    assert (cluster.orders[HOME].restore_from == "coterie") == has_snapshot
+    assert ("They differ." in cluster.run.failure) != has_snapshot
+
+
+def test_coterie_s_checkpoint_outlives_a_script_that_resumes_itself():
+    cluster = Cluster()
+    cluster.save(10)
+    cluster.train(2, why_not_restorable="It loads its own.", has_passed_over=True)
+    cluster.report("pc", exits={1: KILLED})
+    cluster.wait(3)
+    assert cluster.orders[HOME].restore_files == ("model",)

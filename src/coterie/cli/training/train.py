@@ -169,9 +169,17 @@ class ScriptOptions(LearnOptions):
             "it were alone, and divides its batches. The default, `auto`, follows the script.",
         ),
     ] = None
+    restore_from: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SOURCE",
+            help="Whose checkpoint restarted real ranks continue from: that of the `script`, or "
+            "that of `coterie`. The default, `auto`, follows a script that has clearly resumed.",
+        ),
+    ] = None
 
     def overrides(self) -> list[str]:
-        own = {"ranks": self.ranks, "script_mode": self.script_mode}
+        own = {key: getattr(self, key) for key in ("ranks", "script_mode", "restore_from")}
         return [*super().overrides(), *(f"{key}={value}" for key, value in own.items() if value)]
 
 

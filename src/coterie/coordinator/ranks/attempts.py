@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from itertools import count
 from statistics import fmean
@@ -104,6 +105,8 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
             slots.setdefault(host.name, []).append(RankSlot(rank=next(ranks), gpus=gpus, **place))
     hosts = [host for node in nodes for host in node]
     devices = [run.membership.members[host.name].hello.device for host in hosts if host.gpu]
+    is_restart = run.is_resumed or run.num_attempts > 1
+    began_s = run.snapshot and run.snapshot.meta.get("began_s")
     order = RankOrder(
         attempt=run.num_attempts,
         num_nodes=len(nodes),
@@ -113,13 +116,17 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
         shares_gpus=len(set(devices)) < len(devices),
         may_skip=run.may_skip,
         restore_files=tuple(run.snapshot.files) if run.snapshot else (),
+        restore_from=run.restore_from,
+        restart_name=time.strftime(f"%Y-%m-%d-%H%M%S-attempt-{run.num_attempts}") * is_restart,
+        earlier_since_s=began_s or run.first_step_unix_s or time.time(),
     )
     return {name: order.model_copy(update={"slots": tuple(own)}) for name, own in slots.items()}
 
 
 def _announce(run: RanksRun, cause: str) -> None:
     if run.snapshot is not None:
-        origin = f"All ranks continue from Coterie's checkpoint of step {run.snapshot.step:,}."
+        who = "All" if run.restore_from == "coterie" else "Unless the script resumes by itself, all"
+        origin = f"{who} ranks continue from Coterie's checkpoint of step {run.snapshot.step:,}."
     else:
         origin = (
             "All ranks start again at the script's first line, as under torchrun. Training "

@@ -14,6 +14,7 @@ from coterie.coordinator.ranks.attempts import check_memory, settle_files, start
 from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
 from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
+from coterie.coordinator.ranks.stopped_steps import describe_awaited, report_stall
 from coterie.coordinator.state.agents import (
     ABSENCE_LIMIT_S,
     EVICT_AFTER_S,
@@ -31,13 +32,22 @@ from coterie.runs.log import events
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_offers import FileOffer
-from coterie.transport.control.rank_messages import RankOrder, RanksSaved, RankStatus
+from coterie.transport.control.rank_messages import HANDLER_S, RankOrder, RanksSaved, RankStatus
 
 REPEAT_S = 2.0  # between equal orders
 SETTLE_S = 1.0  # The cause of a failure may be reported this much later than its consequences.
 SILENCE_S = 10.0  # An agent is lost after this silence if ranks have failed, or are about to start.
 REMOTE_SILENCE_S = 3.0  # It is shorter for a remote agent, which can return without a restart.
 LEAVE_S = 20.0  # Schedulers usually allow 30 s between SIGTERM and SIGKILL.
+STOP_SILENCE_S = 30.0  # Ranks that should stop are killed if they get no further for this long.
+HANDLER_NOTE = (
+    "The script's own handler receives SIGTERM. The script is stopped if it still trains after "
+    f"{HANDLER_S:.0f} s."
+)
+UNSAVED_NOTE = (
+    "Coterie has not saved this script's state. With --resume, the script starts again, and "
+    "continues only if it loads its own checkpoint."
+)
 NO_STEP_NOTE = (
     "The script took no new step after its last start. If it has loaded its own checkpoint, use "
     "its own files, because the weights in the run folder may be older."
@@ -62,6 +72,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         self._cause = ""  # of the end of the previous attempt
         self._idle_since_s = 0.0
         self._most_steps = self._num_fruitless = 0
+        self._origin = ""  # the script's own checkpoint from which the last failed attempt began
         for event in past_events:
             if event["kind"] == "ranks":
                 run.attempt = Attempt(event["attempt"], event["ranks"])
@@ -156,7 +167,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                     run.add_file(attempt, message)
             case RanksSaved() if attempt and (name, message.attempt) == (run.home, attempt.number):
                 run.add_snapshot(attempt, message)
-                self._leave_by_s = dict.fromkeys(self._leave_by_s, run.now_s)
+                if not run.progress.has_handler:
+                    self._leave_by_s = dict.fromkeys(self._leave_by_s, run.now_s)
             case messages.ScriptOutput():
                 for event in output_events(name, message):
                     run.outbox.log(event)
@@ -168,6 +180,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 is_needed = attempt and attempt.first_step_s is not None and name in attempt.ranks
                 can_save = bool(is_needed) and not run.progress.why_not_restorable
                 run.is_save_requested |= can_save
+                if attempt and is_needed and run.progress.has_handler:
+                    attempt.leaving_agents.add(name)
+                    can_save = True
                 self._leave_by_s[name] = run.now_s + LEAVE_S * can_save
             case messages.JobRefused() | messages.CodeRaised() if not run.is_remote(name):
                 run.fail(f"{name}: {message.reason}")
@@ -186,6 +201,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if not attempt.orders and name not in attempt.lost_agents:
                 attempt.lost_agents.append(name)  # Its ranks ended with the earlier coordinator.
             return
+        if status.is_settling or _work_of(status) != _work_of(earlier):
+            attempt.active_s = run.now_s
         attempt.exits |= {r: end for r, end in status.exits.items() if r in attempt.ranks[name]}
         if name == run.home:
             attempt.stop_reason = status.stop_reason
@@ -255,8 +272,25 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         run = self.run
         attempt.num_save_requests += run.is_save_requested
         run.is_save_requested = False
+        is_running = len(attempt.exits) < run.job.num_ranks
+        if not run.stop_reason:
+            attempt.active_s = run.now_s
+        if attempt.leaving_agents and not (is_running or run.stop_reason):
+            # The script has ended because of SIGTERM, whatever its exit code says.
+            for name in attempt.leaving_agents & self._leave_by_s.keys():
+                self._leave_by_s[name] = run.now_s
+            attempt.lost_agents += sorted(attempt.leaving_agents - {*attempt.lost_agents})
+        if self._should_terminate(attempt):
+            run.say_once(events.ScriptMode(text=HANDLER_NOTE))
         if attempt.stop_reason and 0 in attempt.exits and not attempt.exits[0].code:
             self._end(run.reached_limit() or attempt.stop_reason)
+        elif run.stop_reason and is_running and self._has_stalled(attempt):
+            _, places = describe_awaited(run, attempt)
+            text = f"The ranks were killed without saving, because they were waiting for {places}."
+            run.outbox.log(events.RunWarning(text=text))
+            self._end("")
+        elif self._should_terminate(attempt) and is_running and not attempt.lost_agents:
+            pass  # One rank may have ended while the others still write their shards.
         elif attempt.lost_agents or any(end.code for end in attempt.exits.values()):
             failed_s = attempt.failed_at_s = attempt.failed_at_s or run.now_s
             members = run.membership.members
@@ -264,7 +298,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             is_settling = any(status.is_settling for status in run.statuses.values())
             if min(heard_s, default=run.now_s) >= failed_s + SETTLE_S and not is_settling:
                 self._handle_failure(attempt)
-        elif len(attempt.exits) == run.job.num_ranks:
+        elif not is_running:
             run.has_begun = True
             if attempt.first_step_s is None and (run.is_resumed or run.num_attempts > 1):
                 run.notes.append(NO_STEP_NOTE)
@@ -274,12 +308,27 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
                 self._end(run.reached_limit())
         elif not attempt.exits and run.statuses and (cause := check_memory(run, attempt)):
             self._abandon(cause)
+        else:
+            report_stall(run, attempt)
+
+    def _should_terminate(self, attempt: Attempt) -> bool:
+        has_handler = attempt.first_step_s is not None and self.run.progress.has_handler
+        return has_handler and bool(self.run.stop_reason or attempt.leaving_agents)
+
+    def _has_stalled(self, attempt: Attempt) -> bool:
+        run = self.run
+        limit_s = STOP_SILENCE_S + HANDLER_S * run.progress.has_handler + run.stalls.usual_gap_s
+        return run.now_s > attempt.active_s + limit_s
 
     def _handle_failure(self, attempt: Attempt) -> None:
         run, failure = self.run, find_failure(self.run, attempt)
         has_advanced = run.progress.num_steps > self._most_steps
+        if attempt.first_step_s is not None:  # A script that resumes by itself counts from 0.
+            has_advanced |= run.progress.origin not in ("", self._origin)
+            self._origin = run.progress.origin
         self._most_steps = max(self._most_steps, run.progress.num_steps)
-        self._num_fruitless = 1 if has_advanced else self._num_fruitless + 1
+        if not failure.is_from_own_checkpoint:
+            self._num_fruitless = 1 if has_advanced else self._num_fruitless + 1
         if run.stop_reason:
             run.outbox.log(events.RunWarning(text=failure.cause))
             self._end("")
@@ -289,7 +338,9 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             repeats = f"The ranks have failed {self._num_fruitless} times without getting further."
             run.fail(f"{failure.cause} {repeats} {failure.remedy}".strip())
         else:
-            run.num_failures += not failure.is_from_skipping
+            run.num_failures += not (failure.is_from_skipping or failure.is_from_own_checkpoint)
+            if failure.is_from_own_checkpoint:
+                run.restore_from = "coterie"
             run.may_skip &= not failure.is_from_skipping
             self._abandon(failure.cause)
             for name in filter(run.is_remote, attempt.lost_agents):
@@ -310,8 +361,12 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             order = RankOrder(attempt=0)
             if attempt is not None and name in attempt.ranks and name not in attempt.lost_agents:
                 order = attempt.orders.get(name) or RankOrder(attempt=attempt.number)
-                requests = {"num_save_requests": attempt.num_save_requests}
-                order = order.model_copy(update={**requests, "should_stop": self._should_stop})
+                requests = {
+                    "num_save_requests": attempt.num_save_requests,
+                    "should_terminate": self._should_terminate(attempt),
+                    "should_stop": self._should_stop,
+                }
+                order = order.model_copy(update=requests)
             last, sent_s = self._sent.get(name, (None, 0.0))
             if order != last or run.now_s > sent_s + REPEAT_S:
                 self._sent[name] = order, run.now_s
@@ -320,4 +375,10 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
     def _end(self, reason: str) -> None:
         run = self.run
         run.end_reason, run.is_ending, run.is_done = reason, True, True
+        if run.stop_reason and run.has_begun and run.snapshot is None:
+            run.notes.append(UNSAVED_NOTE)
         run.send_to_all(messages.Stop(reason=run.stop_reason or reason))
+
+
+def _work_of(status: RankStatus) -> dict[int, int]:
+    return {rank: place.work for rank, place in status.places.items()}

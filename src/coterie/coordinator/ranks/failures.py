@@ -31,6 +31,7 @@ class Failure:
     may_retry: bool = True
     remedy: str = ""
     is_from_skipping: bool = False  # the finished steps of a checkpoint
+    is_from_own_checkpoint: bool = False  # of the script, in place of which Coterie's may work
     is_from_network: bool = False
     full_agent: str = ""  # has run out of memory
     unfit_agent: str = ""  # cannot run the script, although other agents can
@@ -55,6 +56,9 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
         return Failure(cause, can_move, MEMORY_REMEDY, full_agent=agent)
     if end.fault == "skipping":
         return Failure(cause, is_from_skipping=True)
+    if end.fault == "checkpoint":
+        has_other = run.snapshot is not None and run.restore_from == "auto"
+        return Failure(cause, has_other, is_from_own_checkpoint=True)
     if end.fault == "machine":
         return Failure(cause)
     if not run.is_remote(agent) or agent in run.proven:

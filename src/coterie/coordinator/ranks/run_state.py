@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from coterie.config.job import Job
+from coterie.coordinator.stalls import StallWatch
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
@@ -37,6 +39,8 @@ class Attempt:
     first_step_s: float | None = None
     stop_reason: str = ""
     num_save_requests: int = 0
+    leaving_agents: set[str] = field(default_factory=set)  # have received SIGTERM
+    active_s: float = 0.0  # when the ranks were last seen to get further, or were told to stop
     chunks: FileAssembler = field(default_factory=FileAssembler)
     staged: dict[str, FileData] = field(default_factory=dict)
 
@@ -73,7 +77,10 @@ class RanksRun(BaseRun):
         self.proven: set[str] = set()  # the agents on which the script has trained
         self.has_begun = False
         self.may_skip = True  # until a restarted script has failed to skip its finished steps
+        self.restore_from = job.restore_from
         self.is_resumed = resume is not None
+        self.first_step_unix_s: float | None = None  # also that of a run which is resumed
+        self.stalls = StallWatch()
         self.end_reason = ""
         self.notes: list[str] = []  # for the summary
         self.progress = TrainedSoFar()
@@ -115,6 +122,7 @@ class RanksRun(BaseRun):
         """Log the progress of rank 0, and what its first step has shown about the script."""
         if not self.has_begun:
             self.has_begun, self.training_began_s = True, self.now_s
+            self.first_step_unix_s = self.first_step_unix_s or time.time()
             size = progress.global_batch_size
             text = f"{size:,}" if size else f"{self.job.num_ranks} times that of one rank"
             self.say_once(events.ScriptMode(text=f"The global batch size is {text}."))
@@ -123,12 +131,13 @@ class RanksRun(BaseRun):
             self.proven.update(attempt.ranks)
             for name in attempt.ranks.keys() & self.membership.back_offs.keys():
                 self.membership.back_offs[name].working_since_s = self.now_s
-        if reason := progress.why_not_restorable:
+        if (reason := progress.why_not_restorable) and not progress.has_passed_over:
             self.snapshot = None
             remedy = "After a failure, the script starts again and must load its own checkpoint."
             self.say_once(events.ScriptMode(text=f"{reason} {remedy}"))
         if progress.num_steps != self.progress.num_steps:
-            self.progress = progress
+            self.progress, attempt.active_s = progress, self.now_s
+            self.stalls.record_step(self.now_s)
             self.outbox.log(self._progress_event())
         self.progress = progress
 
@@ -186,4 +195,5 @@ class RanksRun(BaseRun):
         data = CheckpointData(saved.num_steps, {n: received[n] for n in saved.files}, meta)
         self.outbox.checkpoints.append(data)
         is_restorable = meta.get("is_restorable", True) and not self.progress.why_not_restorable
-        self.snapshot = data if is_restorable else None
+        if is_restorable or not self.progress.has_passed_over:
+            self.snapshot = data if is_restorable else None

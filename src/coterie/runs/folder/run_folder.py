@@ -60,6 +60,8 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     if resume is None:
         return None
     check_unused(_folder_of_run(resume) or resume)
+    if resumes_without_checkpoint(resume):
+        return None
     saved, skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
     check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
     if skipped_warning:
@@ -67,6 +69,22 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     if run_folder := _folder_of_run(resume):
         _warn_of_ignored_changes(job, run_folder / "job.yaml")
     return ResumePoint(saved.folder, skipped_warning)
+
+
+def resumes_without_checkpoint(folder: Path) -> bool:
+    """Return whether a run has no checkpoint, but real ranks that may have saved their own."""
+    with suppress(CoterieError):
+        if (folder / EVENTS_FILE).is_file() and not checkpoint.run_checkpoints(folder):
+            return load_job(folder / "job.yaml").has_real_ranks and bool(first_step_s(folder))
+    return False
+
+
+def first_step_s(folder: Path) -> float | None:
+    """Return the Unix time at which a run first reported a step."""
+    if not (folder / EVENTS_FILE).is_file():
+        return None
+    events = StoredEvents(folder / EVENTS_FILE)
+    return next((event["time_s"] for event in events if event["kind"] == "progress"), None)
 
 
 def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
@@ -159,7 +177,8 @@ def _folder_of_run(resume: Path) -> Path | None:
     parent_folder = resume.absolute().parent
     if parent_folder.name == "checkpoints":
         return parent_folder.parent
-    return resume if (resume / "checkpoints").exists() else None
+    is_run = (resume / "checkpoints").exists() or resumes_without_checkpoint(resume)
+    return resume if is_run else None
 
 
 def write_job_file(run_folder: Path, text: str) -> None:
@@ -226,7 +245,7 @@ def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
 def prepare_folder(folder: Path) -> Path | None:
     """Return the folder if it can be resumed. Otherwise, move it aside and return None."""
     check_unused(folder)
-    if checkpoint.run_checkpoints(folder):
+    if checkpoint.run_checkpoints(folder) or resumes_without_checkpoint(folder):
         return folder
     if folder.exists():
         try:

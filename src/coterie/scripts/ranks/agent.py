@@ -34,6 +34,7 @@ from coterie.runs.folder.written_files import WrittenFiles
 from coterie.runs.log.event_text import printable
 from coterie.scripts.ranks.backend.choice import COTERIE, choose_backend, describe_backend
 from coterie.scripts.ranks.contract import RankNetwork, RankSetup, RunAccess, SnapshotSettings
+from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.rank_process import RankProcess, torchrun_environment
 from coterie.scripts.ranks.snapshot_files import SnapshotSender, write_snapshot
 from coterie.transport.control import messages
@@ -42,6 +43,7 @@ from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.rank_messages import (
     RankExit,
     RankOrder,
+    RankPlace,
     RankSlot,
     RankStatus,
     Relaunch,
@@ -70,6 +72,13 @@ class RankHosting:
     @property
     def device(self) -> str:
         return self.hello.device.partition(" ")[0]
+
+    @property
+    def kept_folder(self) -> Path:
+        """The folder for the earlier versions of the files that a restarted script replaces."""
+        if self.staging_folder is not None:
+            return self.staging_folder.with_name(KEPT_FOLDER)
+        return Path.cwd() / f".coterie-{KEPT_FOLDER}" / self.job.name
 
     def first_status(self) -> RankStatus:
         """Measure the agent's speed, unless the job states it, and open its address store."""
@@ -111,6 +120,9 @@ class RankHosting:
             is_restoring=bool(order.restore_files),
             restore_folder=folder / "restore" if order.restore_files and not slot.rank else None,
             earlier_files=self.files.paths() if self.files else (),
+            restore_from=order.restore_from,
+            kept_folder=self.kept_folder / order.restart_name if order.restart_name else None,
+            earlier_since_s=order.earlier_since_s,
         )
         # Ranks that share a throttled agent also share its fraction of the time.
         rest_ratio = self.rest_ratio and (1 + self.rest_ratio) * len(order.slots) - 1
@@ -163,6 +175,7 @@ class RankAgent:
         finally:
             self._snapshots.close()
             self._end_ranks()
+            self._settle_files()
 
     def _follow_address(self) -> None:
         """Let later ranks use the current addresses of this machine and of the coordinator."""
@@ -189,11 +202,14 @@ class RankAgent:
         earlier, self._order = self._order, order
         if order.attempt != earlier.attempt:
             self._end_ranks()
-            self._update(attempt=order.attempt, exits={}, progress=None, stop_reason="")
+            self._settle_files(order.restart_name)
+            self._update(attempt=order.attempt, exits={}, places={}, progress=None, stop_reason="")
             try:
                 self._start_ranks(order)
             except OSError as error:
                 self._fail_ranks(quoted(error))
+        for process in self._ranks if order.should_terminate else ():
+            process.request(b"terminate")
         for process in (each for each in self._ranks if each.rank == 0):
             if order.should_stop:
                 process.request(b"stop")
@@ -234,6 +250,13 @@ class RankAgent:
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 
+    def _settle_files(self, running: str = "") -> None:
+        with suppress(OSError):
+            for text in settle_kept_files(self._hosting.kept_folder, Path.cwd(), running):
+                is_remote = self._hosting.access is not None
+                where = f"{self._hosting.hello.name}: " * is_remote
+                self._client.send(messages.DataWarning(text=f"{where}{text}"))
+
     def _poll_ranks(self) -> None:
         for process in self._ranks:
             for kind, fields in process.poll():
@@ -242,12 +265,18 @@ class RankAgent:
         if self._snapshots.is_busy:  # The coordinator acts on exits, and needs the snapshot then.
             self._update(is_settling=True)
         elif exits := {each.rank: each.exit for each in self._ranks if each.exit}:
+            if len(exits) == len(self._ranks) > len(self._status.exits):
+                self._settle_files()  # The run may end as soon as it learns of the last exit.
             self._update(exits=self._status.exits | exits)
 
     def _handle_report(self, rank: int, kind: str, fields: dict[str, Any]) -> None:
         match kind:
             case "progress" if rank == 0 and fields["num_steps"]:
                 self._update(progress=TrainedSoFar(**fields))
+            case "place":
+                places = {r: each for r, each in self._status.places.items() if r != rank}
+                own = {rank: RankPlace(**fields["place"])} if fields["place"] else {}
+                self._update(places=places | own)
             case "snapshot":
                 self._snapshots.add(self._order.attempt, **fields)
             case "stop":

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from coterie.config.job import RestoreFrom
+
 
 @dataclass(frozen=True)
 class RankNetwork:
@@ -34,6 +36,9 @@ class RankProgress:
     global_batch_size: int | None = None
     loss: float | None = None  # of rank 0
     why_not_restorable: str = ""  # a sentence, or "" if Coterie saves the script's state
+    origin: str = ""  # identifies the checkpoint that a restarted script has loaded itself
+    has_passed_over: bool = False  # whether it has done so in place of Coterie's checkpoint
+    has_handler: bool = False  # for SIGTERM
 
 
 @dataclass(frozen=True)
@@ -46,6 +51,9 @@ class SnapshotSettings:
     may_skip: bool = True  # False repeats the finished steps, after `SkippingFailed`
     is_restoring: bool = False
     restore_folder: Path | None = None  # set on rank 0 only
+    restore_from: RestoreFrom = "auto"
+    kept_folder: Path | None = None  # see KeptFiles; the run's first attempt has none
+    earlier_since_s: float = 0.0  # the Unix time from which files may be results of this run
     earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
 
 
@@ -56,11 +64,18 @@ class RankLink(Protocol):
     def is_stop_requested(self) -> bool:
         """Whether the run should save and end. Only rank 0 is told."""
 
+    @property
+    def is_termination_requested(self) -> bool:
+        """Whether the script's own handler should receive SIGTERM."""
+
     def take_save_request(self) -> bool:
         """Return whether a snapshot was requested since the last call. Only rank 0 is told."""
 
     def report_progress(self, progress: RankProgress) -> None:
         """Report the first step at once, later ones about twice a second, and the last one."""
+
+    def report_place(self, place: Mapping[str, object] | None) -> None:
+        """Report the fields of a `RankPlace` while steps have stopped, and None afterwards."""
 
     def report_snapshot(self, folder: Path, num_steps: int, meta: Mapping[str, Any]) -> None:
         """Hand over a complete snapshot. The agent deletes the folder when it has been sent."""
@@ -83,7 +98,7 @@ class RunAccess:
 
 @dataclass(frozen=True)
 class RankSetup:
-    """The first line of a rank's standard input. Each further line is `stop` or `save`."""
+    """The first line of a rank's standard input. Then follow `stop`, `save` and `terminate`."""
 
     job: Mapping[str, Any]
     network: RankNetwork

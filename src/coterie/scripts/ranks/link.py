@@ -17,7 +17,8 @@ class AgentLink:
     """Implements `RankLink`. Reports go through a file, because the script owns both outputs."""
 
     def __init__(self, requests: Iterable[bytes], reports: Path) -> None:
-        self.is_stop_requested = self._is_save_requested = False
+        self.is_stop_requested = self.is_termination_requested = False
+        self._is_save_requested = False
         self._descriptor = os.open(reports, os.O_WRONLY | os.O_APPEND)
         threading.Thread(target=self._read, args=(requests,), daemon=True).start()
 
@@ -33,6 +34,9 @@ class AgentLink:
     def report_progress(self, progress: RankProgress) -> None:
         self.report("progress", **asdict(progress))
 
+    def report_place(self, place: Mapping[str, object] | None) -> None:
+        self.report("place", place=place)
+
     def report_snapshot(self, folder: Path, num_steps: int, meta: Mapping[str, Any]) -> None:
         self.report("snapshot", folder=str(folder), num_steps=num_steps, meta=dict(meta))
 
@@ -46,5 +50,7 @@ class AgentLink:
         for line in requests:
             if line.strip() == b"stop":
                 self.is_stop_requested = True
+            elif line.strip() == b"terminate":
+                self.is_termination_requested = True
             else:
                 self._is_save_requested = True

@@ -37,6 +37,7 @@ from coterie.scripts.ranks.guards import RankGuards
 from coterie.scripts.ranks.link import AgentLink
 from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
+from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
 from coterie.scripts.user_loop.main_module import become_script, run_main
 from coterie.scripts.user_loop.script_seeds import ScriptSeeds
 from coterie.scripts.write_watcher import WriteWatcher
@@ -72,8 +73,9 @@ def main() -> None:
         link.report("error", error=_with_remedy(error), fault=fault_of(error))
         if isinstance(error, ImportError | FileNotFoundError):
             link.report("lacks_file")
-        if not isinstance(error, CoterieError) and fault_of(error) != "network":
-            print(describe_error(error), file=sys.stderr)
+        cause = (error.__cause__ or error) if isinstance(error, OwnCheckpointFailed) else error
+        if not isinstance(cause, CoterieError) and fault_of(error) != "network":
+            print(describe_error(cause), file=sys.stderr)
         sys.exit(EXIT_FAILED)
 
 
@@ -96,9 +98,10 @@ def fault_of(error: Exception) -> Fault:
     >>> [fault_of(each) for each in (FileNotFoundError(), OSError(), dist.DistNetworkError())]
     ['script', 'machine', 'network']
     """
-    if isinstance(error, SkippingFailed):
+    if isinstance(error, SkippingFailed | OwnCheckpointFailed):
         fault = fault_of(error.__cause__) if isinstance(error.__cause__, Exception) else "script"
-        return "skipping" if fault == "script" else fault
+        own: Fault = "skipping" if isinstance(error, SkippingFailed) else "checkpoint"
+        return own if fault == "script" else fault
     if isinstance(error, dist.DistError) or any(word in str(error) for word in NETWORK_WORDS):
         return "network"
     return "memory" if is_out_of_memory(error) else ("script", "machine")[is_machine_error(error)]
@@ -106,8 +109,12 @@ def fault_of(error: Exception) -> Fault:
 
 @contextmanager
 def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
-    # The agent decides when to leave, so that all ranks can save first.
-    signal.signal(signal.SIGTERM, lambda *_: os.kill(setup.agent_pid, signal.SIGTERM))
+    def tell_agent(*_: object) -> None:
+        """Let the agent decide when to leave, so that all ranks can save first."""
+        if not link.is_termination_requested:  # The script's handler may call this one.
+            os.kill(setup.agent_pid, signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, tell_agent)
     protect_forked_children()
     reuse_freed_memory()
     inherit_backup_models()

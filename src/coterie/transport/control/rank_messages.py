@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field
 
-from coterie.config.job import Launcher
+from coterie.config.job import Launcher, RestoreFrom
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
@@ -20,7 +20,8 @@ from coterie.transport.control.message_base import (
     WireMessage,
 )
 
-Fault = Literal["script", "memory", "machine", "network", "skipping"]
+Fault = Literal["script", "memory", "machine", "network", "skipping", "checkpoint"]
+HANDLER_S = 30.0  # for which a script may go on training after its handler has received SIGTERM
 
 
 class Relaunch(WireMessage):
@@ -51,6 +52,17 @@ class TrainedSoFar(WireMessage):
     global_batch_size: Count | None = None
     loss: float | None = None
     why_not_restorable: str = ""
+    origin: str = ""  # see RankProgress
+    has_passed_over: bool = False
+    has_handler: bool = False
+
+
+class RankPlace(WireMessage):
+    """Where a rank stands whose steps have stopped."""
+
+    where: str
+    is_waiting: bool = False  # in a collective, for other ranks
+    work: Count = 0  # changes while the rank loads batches or writes files
 
 
 class RankStatus(WireMessage):
@@ -66,6 +78,7 @@ class RankStatus(WireMessage):
     exits: dict[int, RankExit] = Field(default_factory=dict)
     is_settling: bool = False  # whether an exit or a snapshot is about to be reported
     progress: TrainedSoFar | None = None
+    places: dict[int, RankPlace] = Field(default_factory=dict)
     stop_reason: str = ""  # why Coterie has ended the script
 
 
@@ -102,5 +115,9 @@ class RankOrder(WireMessage):
     shares_gpus: bool = False
     restore_files: tuple[FilePath, ...] = ()  # which the agent of rank 0 has been sent
     may_skip: bool = True  # the finished steps of the checkpoint, instead of repeating them
+    restore_from: RestoreFrom = "auto"
+    restart_name: str = Field(default="", pattern=r"^[\w-]*$")  # "" in the run's first attempt
+    earlier_since_s: float = 0.0  # see SnapshotSettings
     num_save_requests: Count = 0
+    should_terminate: bool = False  # whether the script's own handlers receive SIGTERM
     should_stop: bool = False

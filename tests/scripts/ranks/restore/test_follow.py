@@ -202,8 +202,8 @@ def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, 
 @pytest.mark.parametrize("first_epoch", [2, 4])
 def test_a_script_s_own_checkpoint_decides_its_batches_and_final_weights(tmp_path, first_epoch):
     loop = f"""
-if is_again := os.path.exists("../again"):
-    net.load_state_dict(torch.nn.Linear(3, 1).state_dict())
+if is_again := os.path.exists("../own.pt"):
+    net.load_state_dict(torch.load("../own.pt"))
 for epoch in range({first_epoch} * is_again, 4):
     loader.sampler.set_epoch(epoch)
     for batch in loader:
@@ -211,7 +211,7 @@ for epoch in range({first_epoch} * is_again, 4):
 """
     script = write_script(tmp_path, loop)
     first = Attempt(tmp_path / "first", script, until={"steps": 2}).succeed()
-    (tmp_path / "again").touch()
+    torch.save(torch.nn.Linear(3, 1).state_dict(), tmp_path / "own.pt")
     run = first.resumed(tmp_path / "run").succeed()
     plain = Attempt(tmp_path / "plain", script, is_followed=False).succeed()
     assert_same_files(run.cwd, plain.cwd)

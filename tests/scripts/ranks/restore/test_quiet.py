@@ -48,9 +48,10 @@ def test_repeated_epochs_write_the_files_that_are_missing():
     assert Path("new").read_text() == "right"
 
 
-@pytest.mark.parametrize(("trained_since_s", "text"), [(50, "good"), (150, "initial")])
-def test_the_setup_overwrites_only_what_the_setup_had_written(trained_since_s, text):
+@pytest.mark.parametrize(("trained_since_s", "text"), [(50, "initial"), (150, "repeated")])
+def test_repeated_epochs_write_only_files_without_results(trained_since_s, text):
     with closing(QuietScript()) as quiet:
         Path("out/best").write_text("initial")
-        quiet.begin(trained_since_s, is_skipping=True)
+        quiet.begin(trained_since_s, is_skipping=False)
+        Path("out/best").write_text("repeated")
     assert Path("out/best").read_text() == text

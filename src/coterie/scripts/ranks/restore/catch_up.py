@@ -10,15 +10,16 @@ from __future__ import annotations
 import copy
 import gc
 import weakref
+from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
-import torch
 from torch.utils.data import DataLoader
 
 from coterie.errors import CheckpointError
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.assign import MISSING, Assignment
-from coterie.scripts.ranks.restore.capture import TRAINED, Capture, State, digest_of, is_dense
+from coterie.scripts.ranks.restore.capture import TRAINED, Capture, SizeLimits, State
 from coterie.scripts.ranks.restore.generators import write_generator
 from coterie.scripts.ranks.restore.loops import (
     finished_loops,
@@ -28,7 +29,7 @@ from coterie.scripts.ranks.restore.loops import (
     script_frames,
 )
 from coterie.scripts.ranks.restore.observe import Batches, Training
-from coterie.scripts.ranks.restore.peers import Peers
+from coterie.scripts.ranks.restore.origin import Start
 from coterie.scripts.ranks.restore.position import LoaderPass, Position, order_sources
 from coterie.scripts.ranks.restore.quiet import QuietScript
 from coterie.scripts.ranks.restore.script_state import ScriptState
@@ -49,7 +50,8 @@ SKIPPING_WARNING = (
 )
 LOST_WARNING = (
     "Coterie could not restore {names}. If training depends on these values, the result differs "
-    "from that of an uninterrupted run. Keep such state in numbers, tensors, lists or dicts."
+    "from that of an uninterrupted run. Keep such state in numbers, tensors, or lists and dicts "
+    f"with at most {SizeLimits.num_objects:,} objects."
 )
 OTHER_DATA_WARNING = (
     "The restored epoch has other batches than before the restart, so samples may be repeated, "
@@ -69,12 +71,6 @@ class Diverged(BaseException):
 
 class SkippingFailed(CheckpointError):
     """Skipping did not lead to the saved position, but repeating the finished steps may."""
-
-
-def weights_digest(training: Training) -> str:
-    """Return a digest of the model's parameters."""
-    digests = "".join(digest_of(each) for each in training.model.parameters() if is_dense(each))
-    return digest_of(torch.tensor([*digests.encode()], device="cpu"))
 
 
 def final_roots(training: Training) -> dict[str, Any]:
@@ -125,18 +121,19 @@ class CatchUp:
         """Whether the script has taken the last step that the snapshot covers."""
         return self._has_arrived and self._training.position.num_steps >= self.num_steps
 
-    @property
-    def has_other_weights(self) -> bool:
-        """Whether the script has loaded other weights than those with which the run began."""
-        has_loaded = self._training.has_loaded_weights
-        return has_loaded and weights_digest(self._training) != self.beginning.weights_digest
+    def describe_start(self, file: str) -> Start:
+        """Compare a script that has read this earlier file with how it began in the first place."""
+        training, beginning = self._training, self.beginning
+        has_loaded = training.has_loaded_weights or training.has_loaded_optimizer
+        return Start(
+            file,
+            has_other_weights=has_loaded and training.weights_digest() != beginning.weights_digest,
+            has_moved=loop_indices(False) != beginning.indices,
+            has_optimizer_state=training.has_loaded_optimizer,
+        )
 
-    def begin(self, peers: Peers) -> bool:
-        """Begin to catch up, or return False if the script has loaded its own checkpoint."""
-        if any(
-            peers.share(self.has_other_weights or loop_indices(False) != self.beginning.indices)
-        ):
-            return False
+    def begin(self, restored: Iterable[Path]) -> None:
+        """Begin to catch up. The `restored` files have been put back after the script's set-up."""
         is_long = self.record.training_s > MAX_REPEATED_S and self._position.num_steps > 1
         self.is_skipping = is_long and self._can_skip
         if self.is_skipping:
@@ -144,8 +141,7 @@ class CatchUp:
         elif is_long:
             self._link.warn(REPEATING_WARNING.format(num=self.num_steps))
         self.state = ScriptState(self._training, is_restoring=True)
-        self._quiet.begin(self.beginning.unix_time_s, self.is_skipping)
-        return True
+        self._quiet.begin(self.beginning.unix_time_s, self.is_skipping, restored)
 
     def before_pass(self, source: LoaderPass, loader: DataLoader[Any]) -> None:
         """Give the pass of the saved position the order that it had."""
@@ -209,7 +205,7 @@ class CatchUp:
         if not self.is_complete or (end := self._end) is None:
             return
         self._end, training = None, self._training
-        if end["weights_digest"] not in (None, weights_digest(training)):
+        if end["weights_digest"] not in (None, training.weights_digest()):
             training.model.load_state_dict(end["weights"], strict=False)
             roots, saved = final_roots(training), State(end["nodes"], end["tensors"])
             Assignment(Capture(roots), saved, training.device).restore(TRAINED, roots[TRAINED])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -12,30 +13,30 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coterie.errors import CheckpointError
+from coterie.machine.open_files import flush_open_files
 from coterie.machine.torch_internals import has_used_join
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S, Limits
 from coterie.scripts.ranks.contract import RankLink, RankProgress, SnapshotSettings
+from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
 from coterie.scripts.ranks.restore.capture import Capture, is_dense
-from coterie.scripts.ranks.restore.catch_up import (
-    CatchUp,
-    Diverged,
-    final_roots,
-    part_for,
-    weights_digest,
-)
+from coterie.scripts.ranks.restore.catch_up import CatchUp, Diverged, final_roots, part_for
 from coterie.scripts.ranks.restore.generators import read_generator
-from coterie.scripts.ranks.restore.loops import loop_indices
+from coterie.scripts.ranks.restore.loops import loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Batches, Training
+from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed, Start, has_resumed_itself
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.position import LoaderPass, batch_digest, order_sources
 from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.ranks.restore.restart import Restart
 from coterie.scripts.ranks.restore.saving import MAX_MISSED, SAVE_WARNING, Saver, Schedule
 from coterie.scripts.ranks.restore.script_state import ScriptState
 from coterie.scripts.ranks.restore.snapshots import (
     Beginning,
+    RankRecord,
     SnapshotWriter,
     StoredSnapshot,
     weights_of,
@@ -43,6 +44,7 @@ from coterie.scripts.ranks.restore.snapshots import (
 from coterie.training.serialization import check_weights
 
 MAX_STEPS_LATE = 10  # A loop that takes no batch for this long is stopped without a meeting.
+HANDLER = "handler"  # the outcome of a meeting at which all ranks save, and then receive SIGTERM
 
 NOT_SAVED = "Coterie does not save this script's state, because {cause}."
 NO_WRAPPER = "it does not wrap its model in DistributedDataParallel itself"
@@ -52,8 +54,10 @@ SEVERAL_TRAININGS = "it trains several models one after the other"
 UNEVEN = "its ranks may not take the same steps"
 OWN_CHECKPOINT = "it loads its own checkpoint"
 OWN_CHECKPOINT_WARNING = (
-    "The script has loaded its own checkpoint, so it continues from there as under torchrun. "
-    "Coterie's checkpoint is not used, and steps are counted from 0."
+    "The script has loaded its own checkpoint, so it continues from there as under torchrun, and "
+    "steps are counted from 0. If that checkpoint lacks some state, such as that of the random "
+    "generators, the result differs from that of an uninterrupted run. `--restore-from coterie` "
+    "uses Coterie's checkpoint instead."
 )
 FINISHED_WARNING = (
     "The script had already finished training, so its output was not shown again and its files "
@@ -67,6 +71,10 @@ OTHER_SCRIPT_ERROR = (
     "The checkpoint belongs to a script that trains with DistributedDataParallel on a DataLoader, "
     "but the restarted script did not. Resume with the same script, or start a new run."
 )
+
+
+class _Refused(BaseException):
+    """Carries a CheckpointError past the script's `except Exception`."""
 
 
 @contextlib.contextmanager
@@ -86,7 +94,7 @@ def following_training(link: RankLink, settings: SnapshotSettings) -> Iterator[N
         raise
     finally:
         if os.getpid() == pid:
-            with contextlib.closing(follower.writer):
+            with contextlib.closing(follower):
                 follower.finish(error)
 
 
@@ -100,7 +108,12 @@ class _Follower:
         self._saver: Saver | None = None
         self._catch_up: CatchUp | None = None
         self._stored_weights: dict[str, torch.Tensor] = {}
+        self._restart: Restart | None = None
+        if settings.kept_folder is not None:
+            self._restart = Restart(settings, settings.kept_folder, self.training)
         self._quiet = QuietScript() if settings.is_restoring else None  # is set while restoring
+        self._passed_over: RankRecord | None = None  # in favour of the script's own checkpoint
+        self._attendant = Attendant(link, self.training, self._handler_delay_s)
         self._cause = ""  # for which the state is not saved
         self._report_at_s = 0.0
         self._is_stopped = False
@@ -112,7 +125,7 @@ class _Follower:
             self._give_up(NO_WRAPPER)
         elif self.training.position.num_steps:
             self._give_up(SEVERAL_TRAININGS)
-        elif wrapper.process_group.size() != dist.get_world_size() or not self._is_model_whole:
+        elif not _spans_world(wrapper) or not self._is_model_whole:
             self._give_up(SHARDED)
         elif self._peers is None:
             self._peers = Peers()
@@ -147,9 +160,15 @@ class _Follower:
                 source.first_digest = batch_digest(batch)
         return batch
 
-    def before_step(self) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
         if self._quiet is not None:
             self._step_while_restoring()
+        if (restart := self._restart) is not None and restart.is_starting:
+            is_shared = self._is_model_whole and all(map(_spans_world, self.training.wrappers()))
+            with _refusing():
+                restart.before_first_step(optimizer, is_shared)
+            if self._passed_over is not None:
+                self._link.warn(OWN_CHECKPOINT_WARNING)
         if self._quiet is None and self._is_first and not self._is_stopped:
             if reason := self._limits.reached({"steps": self.training.position.num_steps}):
                 self._stop(reason)
@@ -173,13 +192,23 @@ class _Follower:
             self._report()
 
     def finish(self, error: BaseException | None) -> None:
+        if self._restart is not None and self._restart.is_starting:
+            self._end_while_starting(self._restart, error)
         if self._quiet is not None:
             self._end_while_restoring(error)
         elif not self._is_stopped and self.training.position.num_steps:
-            if error is None:
+            # A handler may have ended the script within a step, or before its training was over.
+            is_cut_short = self._attendant.has_called_handler and (self._saver or self._passed_over)
+            if error is None and not is_cut_short:
                 self._save_end()
             with contextlib.suppress(RuntimeError):  # A failed GPU cannot return the loss.
                 self._report()
+
+    def close(self) -> None:
+        self._attendant.close()
+        self.writer.close()
+        if self._quiet is not None:
+            self._quiet.close()
 
     # -- saving and stopping ----------------------------------------------------------------------
 
@@ -204,7 +233,7 @@ class _Follower:
                 self._begin_catching_up(self._catch_up, self._peers)
             return
         try:
-            digest = weights_digest(self.training)
+            digest = self.training.weights_digest()
             beginning = Beginning(source.name, loop_indices(False), digest, time.time())
             self._start_saving(ScriptState(self.training), beginning, training_s=0.0)
         except Exception as error:
@@ -212,6 +241,7 @@ class _Follower:
 
     def _start_saving(self, state: ScriptState, beginning: Beginning, training_s: float) -> None:
         assert self._peers is not None
+        self.writer.began_s = beginning.unix_time_s
         now_s, num_steps = time.monotonic(), self.training.position.num_steps
         schedule = Schedule(self._settings.every_s, now_s, num_steps)
         parts = self.training, self._peers, self._link, self.writer
@@ -229,25 +259,54 @@ class _Follower:
             done = {"steps": training.position.num_steps, "epochs": num_epochs}
             reason = self._limits.reached(done)
         if saver is not None and (reason or saver.num_steps_late >= 0):
-            requested = INTERRUPTED if self._link.is_stop_requested else ""
-            # If a rank is lost, the script's own collectives report that.
-            with contextlib.suppress(RuntimeError, ValueError):
-                if agreed := saver.meet(source, reason or requested):
-                    self._stop(agreed)
+            if (agreed := self._meet(saver, source, reason)) == HANDLER:
+                self._attendant.call_handler()
+            elif agreed:
+                self._stop(agreed)
             if saver.schedule.num_missed >= MAX_MISSED:
                 self._give_up(UNEVEN)
         if reason and self._is_first:
             self._stop(reason)
 
+    def _meet(self, saver: Saver, source: LoaderPass, reason: str) -> str:
+        requested = INTERRUPTED if self._should_stop else HANDLER * self._attendant.is_handler_due
+        self._attendant.is_saving = True
+        try:
+            return saver.meet(source, reason or requested)
+        except (RuntimeError, ValueError):
+            return ""  # If a rank is lost, the script's own collectives report that.
+        finally:
+            self._attendant.is_saving = False
+
+    def _handler_delay_s(self) -> float:
+        if self._quiet is not None:  # A script that is catching up would save the wrong weights.
+            return math.inf
+        return MEETING_S if self._saver else 0.0
+
+    @property
+    def _should_stop(self) -> bool:
+        is_ending = self._quiet is None and self._attendant.is_script_ending
+        return self._link.is_stop_requested and not is_ending
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether a script that runs from its own checkpoint has yet to pass Coterie's."""
+        if (record := self._passed_over) is None:
+            return False
+        index, saved_index = outermost_index(), record.outermost_index
+        is_later = index is not None and saved_index is not None and index > saved_index
+        return not is_later and self.training.position.num_steps < record.position["num_steps"]
+
     def _stop_if_requested(self) -> None:
-        if self._link.is_stop_requested:
+        if self._should_stop:
             self._stop(INTERRUPTED)
 
     def _stop(self, reason: str) -> NoReturn:
         self._is_stopped = True
         if self._quiet is None:
             self._report()
-            if self.training.position.num_steps != (self._saver.saved_step if self._saver else 0):
+            saved_step = self._saver.saved_step if self._saver else 0
+            if self.training.position.num_steps != saved_step and not self._is_behind:
                 self._save_end()
         if self._is_first:
             self._link.report_stop(reason)
@@ -260,7 +319,7 @@ class _Follower:
         try:
             if self._saver is not None and training.source is not None:
                 # Training must not continue from weights that were loaded for a final evaluation.
-                digest = None if training.has_loaded_weights else weights_digest(training)
+                digest = None if training.has_loaded_weights else training.weights_digest()
                 state = Capture(final_roots(training)).changes()
                 end = {"nodes": state.nodes, "tensors": state.tensors}
                 end |= {"num_steps": num_steps, "weights_digest": digest}
@@ -281,6 +340,9 @@ class _Follower:
             global_batch_size=position.step_samples * size or None,
             loss=training.loss,
             why_not_restorable=self._cause and NOT_SAVED.format(cause=self._cause),
+            origin=self._restart.origin if self._restart else "",
+            has_passed_over=self._passed_over is not None,
+            has_handler=self._attendant.has_handler,
         )
         self._link.report_progress(progress)
 
@@ -302,21 +364,45 @@ class _Follower:
     def _begin_catching_up(self, catch_up: CatchUp, peers: Peers) -> None:
         if self._is_first:
             check_weights(weights_of(self.training.model), self._stored_weights)
-        if not catch_up.begin(peers):
-            self._step_aside()
+        starts = [Start(**each) for each in peers.share(vars(self._describe_start(catch_up)))]
+        with _refusing():
+            if has_resumed_itself(starts, self._settings.restore_from, catch_up.num_steps):
+                self._step_aside(catch_up)
+                return
+        assert self._restart is not None
+        assert self._quiet is not None
+        files, self._restart = self._restart.files, None
+        files.close()
+        self._quiet.flush()
+        peers.share(None)  # The ranks of one machine share their files.
+        restored = files.kept.put_back(catch_up.beginning.unix_time_s)
+        peers.share(None)
+        files.kept.discard()
+        catch_up.begin(restored)
+
+    def _describe_start(self, catch_up: CatchUp) -> Start:
+        assert self._restart is not None
+        file = self._restart.files.newest_read(catch_up.beginning.unix_time_s)
+        return catch_up.describe_start(file)
+
+    def _has_loaded_own(self, catch_up: CatchUp) -> bool:
+        """Return whether a script has resumed by itself, although it missed its first batch."""
+        start = self._describe_start(catch_up)
+        is_own = self._settings.restore_from == "script" or bool(start.file)
+        return is_own and start.has_other_weights
 
     def _step_while_restoring(self) -> None:
         if self._catch_up is not None and self._catch_up.state is not None:
             self._finish_catching_up()
-        elif self._catch_up is not None and self._catch_up.has_other_weights:
-            self._step_aside()
+        elif self._catch_up is not None and self._has_loaded_own(self._catch_up):
+            self._step_aside(self._catch_up)
         else:
             raise Diverged("it trains on other batches than before")
 
-    def _step_aside(self) -> None:
+    def _step_aside(self, catch_up: CatchUp) -> None:
+        self._passed_over = catch_up.record
         self._end_restoring()
         self._give_up(OWN_CHECKPOINT)
-        self._link.warn(OWN_CHECKPOINT_WARNING)
 
     def _finish_catching_up(self) -> None:
         if (catch_up := self._catch_up) is not None and catch_up.is_complete and catch_up.state:
@@ -331,10 +417,29 @@ class _Follower:
         self._quiet, self._catch_up, self._stored_weights = None, None, {}
         gc.unfreeze()
 
+    def _end_while_starting(self, restart: Restart, error: BaseException | None) -> None:
+        """Undo what the set-up of a script has done to earlier results, unless it has finished."""
+        files, catch_up = restart.files, self._catch_up
+        if error is None and not self._is_stopped:
+            if catch_up is not None and self._has_loaded_own(catch_up):
+                self._step_aside(catch_up)
+                self._link.warn(OWN_CHECKPOINT_WARNING)
+                self._save_end()
+            if self._quiet is None:
+                files.begin_training(has_resumed=bool(files.newest_read()))
+                return
+        files.close()
+        if self._settings.is_restoring or isinstance(error, _Refused):
+            flush_open_files()
+            files.kept.put_back(self._settings.earlier_since_s)
+        if isinstance(error, _Refused):
+            raise error.args[0] from None
+        if isinstance(error, Exception) and self._settings.is_restoring and files.has_read_result:
+            text = f"The script raised {error!r} after it had read {files.newest_read()}."
+            raise OwnCheckpointFailed(text) from error
+
     def _end_while_restoring(self, error: BaseException | None) -> None:
         catch_up = self._catch_up
-        if self._quiet is not None and catch_up is not None:
-            self._quiet.put_back(catch_up.beginning.unix_time_s)
         self._end_restoring()
         is_skipping = catch_up is not None and catch_up.is_skipping
         is_from_skipping = is_skipping and not isinstance(error, KeyboardInterrupt)
@@ -344,9 +449,18 @@ class _Follower:
             raise CheckpointError(OTHER_SCRIPT_ERROR)
         if catch_up.is_complete:
             self._link.warn(FINISHED_WARNING)
-        elif catch_up.state is None and catch_up.has_other_weights:
-            self._link.warn(OWN_CHECKPOINT_WARNING)
-            self._save_end()
         else:
             cause = str(error) if isinstance(error, Diverged) else f"it raised {error!r}"
             raise catch_up.failure(cause if error else "it ended earlier") from error
+
+
+@contextlib.contextmanager
+def _refusing() -> Iterator[None]:
+    try:
+        yield
+    except CheckpointError as error:
+        raise _Refused(error) from None
+
+
+def _spans_world(wrapper: Any) -> bool:
+    return bool(wrapper.process_group.size() == dist.get_world_size())

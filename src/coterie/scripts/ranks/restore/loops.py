@@ -59,6 +59,16 @@ def loop_indices(has_had_batch: bool) -> list[int]:
     ]
 
 
+def outermost_index() -> int | None:
+    """Return the integer variable of the script's outermost loop that has one."""
+    for frame in reversed(script_frames()):
+        for offsets, names in sorted(for_loops(frame.f_code).items(), key=lambda e: e[0].start):
+            values = map(frame.f_locals.get, names if frame.f_lasti in offsets else ())
+            if (index := next((each for each in values if type(each) is int), None)) is not None:
+                return index
+    return None
+
+
 def finished_loops() -> list[int]:
     """Return how many loops lie behind each running frame. Most edits leave that unchanged."""
     return [

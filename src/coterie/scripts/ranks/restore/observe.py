@@ -23,7 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.data import DataLoader
 
 from coterie.machine.torch_internals import never_compiled, uncompiled
-from coterie.scripts.ranks.restore.capture import is_dense
+from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
 from coterie.scripts.ranks.restore.position import LoaderPass, Position
 from coterie.scripts.user_loop.script_variables import is_own_frame
@@ -40,7 +40,7 @@ class Listener(Protocol):
 
     def fetch(self, batches: Batches) -> Any: ...
 
-    def before_step(self) -> None: ...
+    def before_step(self, optimizer: Optimizer) -> None: ...
 
     def after_step(self) -> None: ...
 
@@ -75,7 +75,8 @@ class Training:
         self.source: LoaderPass | None = None  # of the newest step's batches
         self.modules: list[nn.Module] = []  # outlive their wrappers, for the final weights
         self.stepped: list[Optimizer] = []  # in the newest step
-        self.has_loaded_weights = False
+        self.has_loaded_weights = self.has_loaded_optimizer = False
+        self.num_batches = 0  # of all loaders
         self._wrappers: list[weakref.ref[nn.Module]] = []
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._trains_model = weakref.WeakKeyDictionary[Optimizer, bool]()
@@ -100,6 +101,11 @@ class Training:
         """The sum of the values that were backpropagated in the newest step."""
         values = [float(each) for each in self._step_losses if each is not None]
         return sum(values) if values and not self._scales_losses else None
+
+    def weights_digest(self) -> str:
+        """Return a digest of the model's parameters."""
+        digests = "".join(digest_of(each) for each in self.model.parameters() if is_dense(each))
+        return digest_of(torch.tensor([*digests.encode()], device="cpu"))
 
     def wrappers(self) -> list[nn.Module]:
         """Return the living DDP wrappers."""
@@ -133,6 +139,7 @@ class Training:
             patched(Optimizer, "__init__", self._create_optimizer),
             patched(torch.amp.GradScaler, "__init__", self._create_scaler),
             patched(nn.Module, "load_state_dict", self._load_weights),
+            patched(Optimizer, "load_state_dict", self._load_optimizer),
             patched(DataLoader, "__iter__", never_compiled(self._iterate)),
             patched(torch.autograd, "backward", self._backward),
             register_optimizer_step_pre_hook(never_compiled(self._before_step)),
@@ -166,6 +173,10 @@ class Training:
         self.has_loaded_weights = True
         return original(*args, **options)
 
+    def _load_optimizer(self, original: Any, /, *args: Any, **options: Any) -> Any:
+        self.has_loaded_optimizer = True
+        return original(*args, **options)
+
     def _backward(self, original: Any, /, *args: Any, **options: Any) -> Any:
         # Reentrant checkpointing calls this function again, with a list.
         is_loss = not torch.compiler.is_compiling() and args and isinstance(args[0], Tensor)
@@ -195,6 +206,7 @@ class Training:
             source.is_closed = True
             raise
         self.position.count_batch(source)
+        self.num_batches += 1
         self._fetched[source] = None
         return batch
 
@@ -209,7 +221,7 @@ class Training:
             return  # Only some ranks may have such an optimizer, as for a linear probe.
         # The optimizers that follow each other on one batch, as in a GAN, make one step.
         if self._fetched or not self.stepped or optimizer in self.stepped:
-            self._listener.before_step()
+            self._listener.before_step(optimizer)
             self._is_stepping = True
         else:
             self.stepped.append(optimizer)

@@ -32,6 +32,14 @@ def meet(store: Any, name: str, num_others: int, plan: Any, patience_s: float) -
     return json.loads(store.compare_set(outcome, "", proposal))
 
 
+def exchange(name: str, value: Any, patience_s: float) -> dict[int, Any]:
+    """Return the JSON values of the ranks that make this call in time, by rank."""
+    store, keys = default_store(), [f"{name}/{rank}" for rank in range(dist.get_world_size())]
+    store.set(keys[dist.get_rank()], json.dumps(value))
+    _wait_for(lambda: store.check(keys), patience_s)
+    return {at: json.loads(store.get(key)) for at, key in enumerate(keys) if store.check([key])}
+
+
 def _wait_for(condition: Callable[[], bool], patience_s: float) -> bool:
     start_s = time.monotonic()
     while not condition():

@@ -13,8 +13,8 @@ import os
 import shutil
 import sys
 import tempfile
-import time
 import weakref
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -31,12 +31,12 @@ class QuietScript:
     """Watches a script's files from its first line, and silences it from `begin` to `close`."""
 
     def __init__(self) -> None:
-        self._pid, self._started_s = os.getpid(), time.time()
+        self._pid = os.getpid()
         self._is_quiet = self._is_skipping = False
         self._files = weakref.WeakKeyDictionary[Any, str]()  # are open for writing
         self._silenced: list[tuple[weakref.ref[Any], int]] = []  # with a copy of the descriptor
         self._created: dict[str, bool] = {}  # whether each is a result rather than a cache
-        self._backups: dict[str, tuple[Any, float]] = {}  # with the time of the last change
+        self._overwritten: dict[str, float] = {}  # in the set-up, with the time of the last change
         self._stack = stack = contextlib.ExitStack()
         replacements: list[tuple[Any, tuple[str, ...], Any]] = [
             (builtins, ("open",), self._open),
@@ -53,22 +53,20 @@ class QuietScript:
             for name in names:
                 stack.enter_context(patched(owner, name, replacement))
 
-    def put_back(self, trained_since_s: float) -> None:
-        """Put back the results of training that the restarted script has overwritten."""
+    def flush(self) -> None:
+        """Write what the script's open files have buffered."""
         for file in list(self._files):
             _flush(file)
-        while self._backups:
-            path, (backup, changed_s) = self._backups.popitem()
-            if changed_s < trained_since_s:
-                self._created[path] = False
-                continue
-            with contextlib.suppress(OSError), _open(path, "wb") as file:
-                backup.seek(0)
-                shutil.copyfileobj(backup, file)
 
-    def begin(self, trained_since_s: float, is_skipping: bool) -> None:
+    def begin(
+        self, trained_since_s: float, is_skipping: bool, restored: Iterable[Path] = ()
+    ) -> None:
         """Silence the script. Its new files are kept only if it repeats every step."""
-        self.put_back(trained_since_s)
+        for path, changed_s in self._overwritten.items():
+            if changed_s < trained_since_s:  # It holds no result of training.
+                self._created[path] = False
+        for each in (part for path in restored for part in (path, *path.parents)):
+            self._created.pop(str(each), None)
         if is_skipping:
             self._created.clear()
         for file, path in list(self._files.items()):
@@ -130,13 +128,8 @@ class QuietScript:
             self._created[path] = is_result or is_visible
         if not self._is_protected(path) or not os.path.isfile(path):
             return True
-        changed_s = os.path.getmtime(path)
-        if truncates and not self._is_quiet and changed_s < self._started_s:
-            with contextlib.suppress(OSError), _open(path, "rb") as file:
-                backup = self._stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-                shutil.copyfileobj(file, backup)
-                if os.path.getmtime(path) == changed_s:  # Another rank may have truncated it.
-                    self._backups[path] = backup, changed_s
+        if truncates and not self._is_quiet:
+            self._overwritten.setdefault(path, os.path.getmtime(path))
         return not self._is_quiet
 
     def _open(self, original: Any, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:

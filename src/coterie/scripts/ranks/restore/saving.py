@@ -8,7 +8,7 @@ from typing import Any
 
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
-from coterie.scripts.ranks.restore.loops import finished_loops, loop_indices
+from coterie.scripts.ranks.restore.loops import finished_loops, loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Training
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.position import LoaderPass
@@ -131,5 +131,6 @@ class Saver:
             training_s=time.monotonic() - self.began_s,
             nodes=changes.nodes,
             digests=list(changes.tensors),
+            outermost_index=outermost_index(),
         )
         return vars(record)

@@ -54,6 +54,7 @@ class RankRecord:
     training_s: float
     nodes: dict[str, str]
     digests: list[str]
+    outermost_index: int | None = None
 
 
 @dataclass
@@ -85,6 +86,7 @@ class SnapshotWriter:
     def __init__(self, link: RankLink, folder: Path) -> None:
         self._link, self._folder = link, folder
         self._kept: Path | None = None
+        self.began_s = 0.0  # the Unix time at which the run began to train
 
     def keep(self, folder: Path) -> None:
         """Remember a snapshot as the newest one."""
@@ -128,6 +130,8 @@ class SnapshotWriter:
         shapes = {name: tuple(p.shape) for name, p in model.named_parameters() if p.requires_grad}
         layout = describe_layout(Layout(tuple(shapes), tuple(shapes.values())))
         meta = {"layout": layout, "is_restorable": (folder / RANKS_FILE).exists()}
+        if meta["is_restorable"]:
+            meta["began_s"] = self.began_s
         self._link.report_snapshot(folder, num_steps, meta)
 
 

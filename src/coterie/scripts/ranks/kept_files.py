@@ -1,0 +1,142 @@
+"""Keeps the earlier versions of the files that a restarted script replaces or deletes.
+
+Each attempt has a folder, which all ranks of a machine share. A kept file is a hard link until the
+script is about to change the original, so a file that stays as it is needs no space.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+from coterie.machine.atomic_file import atomic_write
+
+KEPT_FOLDER = "earlier-files"
+OUTSIDE_FOLDER = ".outside"  # has the files from outside the project, named after their paths
+STARTING, TRAINING = ".starting", ".training"  # mark a folder whose attempt has not been settled
+BLOCK_BYTES = 1 << 20
+
+
+class KeptFiles:
+    """The files that one attempt has kept in `folder`, under their paths relative to `project`."""
+
+    def __init__(self, folder: Path, project: Path) -> None:
+        self.folder, self._project, self._marker = folder, project, STARTING
+
+    def keep(self, path: Path, may_copy: bool = True, will_change: bool = False) -> None:
+        """Keep the present version of a file, unless an earlier one is kept already."""
+        kept = self.kept_path(path)
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        (self.folder / self._marker).touch()
+        with suppress(OSError):  # It exists, or this file system has no links.
+            os.link(path, kept)
+        if (will_change and path.samefile(kept)) if kept.exists() else may_copy:
+            changed_ns = path.stat().st_mtime_ns
+            with atomic_write(kept) as partial:
+                shutil.copy2(path, partial)
+                if path.stat().st_mtime_ns != changed_ns:  # Another rank has kept and changed it.
+                    partial.unlink()
+
+    def put_back(self, since_s: float = 0.0, only_missing: bool = False) -> list[Path]:
+        """Put back the files that were written since a Unix time, and return their paths."""
+        paths = []
+        for kept, path in self._pairs():
+            with suppress(OSError):
+                if kept.stat().st_mtime < since_s:
+                    continue
+                if not path.exists():
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    with atomic_write(path) as partial:
+                        shutil.copy2(kept, partial)
+                elif only_missing:
+                    continue
+                elif not path.samefile(kept):
+                    _overwrite(path, kept)
+                paths.append(path)
+        return paths
+
+    def begin_training(self) -> None:
+        """Record that files which are deleted from now on must not be put back."""
+        self._marker = TRAINING
+        with suppress(OSError):
+            (self.folder / STARTING).replace(self.folder / TRAINING)
+
+    def prune(self) -> list[Path]:
+        """Drop the kept files whose content is still in its place, and return the other paths."""
+        for kept, path in self._pairs():
+            with suppress(OSError):
+                if path.samefile(kept) or _starts_with(path, kept):
+                    kept.unlink()
+        return [path for _, path in self._pairs()]
+
+    def discard(self) -> None:
+        """Delete all kept files."""
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def kept_path(self, path: Path) -> Path:
+        """Return where a file is kept."""
+        if path.is_relative_to(self._project):
+            return self.folder / path.relative_to(self._project)
+        return self.folder / OUTSIDE_FOLDER / quote(os.fsencode(path.parent), safe="") / path.name
+
+    def _pairs(self) -> Iterator[tuple[Path, Path]]:
+        for folder, _, names in os.walk(self.folder):
+            for name in sorted({*names} - {STARTING, TRAINING}):
+                kept = Path(folder, name)
+                if name.startswith(".") and name.endswith(".partial"):
+                    continue
+                if kept.parent.parent == self.folder / OUTSIDE_FOLDER:
+                    yield kept, Path(unquote(kept.parent.name, errors="surrogateescape"), name)
+                else:
+                    yield kept, self._project / kept.relative_to(self.folder)
+
+
+def settle_kept_files(root: Path, project: Path, running: str = "") -> list[str]:
+    """Tidy the folders of the attempts that have ended, and return a warning for each that stays.
+
+    An attempt that ended before its first step gets back the files that it had deleted.
+    """
+    warnings = []
+    for marker in [*root.glob(f"*/{STARTING}"), *root.glob(f"*/{TRAINING}")]:
+        if marker.parent.name == running:
+            continue
+        files = KeptFiles(marker.parent, project)
+        if marker.name == STARTING:
+            files.put_back(only_missing=True)
+        if paths := files.prune():
+            largest = max(paths, key=lambda path: _size(files.kept_path(path)))
+            name = largest.relative_to(project) if largest.is_relative_to(project) else largest
+            others = " and other files" * (len(paths) > 1)
+            warnings.append(
+                f"The restarted script has replaced or deleted {name}{others}. The earlier "
+                f"versions are in {files.folder}, which you can delete."
+            )
+        marker.unlink(missing_ok=True)
+    for folder, _, _ in os.walk(root, topdown=False) if not running else ():
+        with suppress(OSError):
+            os.rmdir(folder)
+    return warnings
+
+
+def _size(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_size
+    return 0
+
+
+def _overwrite(path: Path, kept: Path) -> None:
+    """Write into the file itself, which the script may hold open."""
+    with kept.open("rb") as source, path.open("r+b") as target:
+        shutil.copyfileobj(source, target)
+        target.truncate()
+    shutil.copystat(kept, path)
+
+
+def _starts_with(path: Path, kept: Path) -> bool:
+    with kept.open("rb") as start, path.open("rb") as whole:
+        blocks = iter(lambda: start.read(BLOCK_BYTES), b"")
+        return all(block == whole.read(len(block)) for block in blocks)

@@ -1,0 +1,258 @@
+"""Watches what a restarted script does with the files of earlier attempts, from its first line.
+
+The files that it reads show whether it continues from its own checkpoint. Those that it replaces or
+deletes are kept. With `restore_from: coterie`, it does not see them until it begins to train.
+"""
+
+from __future__ import annotations
+
+import errno
+import heapq
+import os
+import shutil
+import stat
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+
+from coterie.scripts.ranks.contract import SnapshotSettings
+from coterie.scripts.ranks.kept_files import KeptFiles
+from coterie.scripts.ranks.restore.observe import patched
+
+MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
+CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
+SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
+_EVENTS = frozenset({"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"})
+
+
+class EarlierFiles:
+    """The files that earlier attempts may have written, as one rank sees them."""
+
+    def __init__(self, settings: SnapshotSettings, kept_folder: Path) -> None:
+        self._settings, self._project = settings, Path.cwd()
+        self.kept = KeptFiles(kept_folder, self._project)
+        self._known: dict[str, float] = {}  # what ranks wrote, with the time of the last change
+        self._own_folders = tuple(f"{each}{os.sep}" for each in (settings.folder, kept_folder))
+        self._pid, self._started_s = os.getpid(), time.time()
+        self._reads: dict[str, float] = {}  # with the time of the last change
+        self._thread = threading.local()
+        self._is_watching = self._is_starting = self._keeps_all = True
+        self._is_hiding = settings.is_restoring and settings.restore_from == "coterie"
+        self._patches, self._hiding = ExitStack(), ExitStack()
+        for path in settings.earlier_files:  # A subprocess such as `rm -r` could delete them.
+            with suppress(OSError):
+                self._known[path] = os.path.getmtime(path)
+                self.kept.keep(Path(path), may_copy=False)
+        sys.addaudithook(self._audit)
+        for owner, name, replacement in (  # These open their files in native code.
+            (torch, "save", self._save),
+            (safetensors.torch, "serialize_file", self._save),
+            (torch.jit, "load", self._load),
+            (safetensors, "safe_open", self._load),
+            (safetensors.torch, "safe_open", self._load),
+        ):
+            self._patches.enter_context(patched(owner, name, replacement))
+        if self._is_hiding:
+            self._hide()
+
+    def newest_read(self, since_s: float = 0.0) -> str:
+        """Return the newest file since a Unix time that the script has read, or ""."""
+        path = max(self._reads, key=self._reads.__getitem__, default="")
+        if not path or self._reads[path] < since_s:
+            return ""
+        return os.path.relpath(path, self._project) if self._is_in_project(path) else path
+
+    @property
+    def has_read_result(self) -> bool:
+        """Whether the script has read a file that `restore_from: coterie` would hide."""
+        return any(self._is_result(path, changed_s) for path, changed_s in self._reads.items())
+
+    def begin_training(self, has_resumed: bool) -> None:
+        """Let a script train that has not been given Coterie's checkpoint.
+
+        One that has resumed by itself gets back the files that its set-up deleted. It then replaces
+        its checkpoints as it would have without the restart, so only other files are kept.
+        """
+        self._stop_hiding()
+        with self._unwatched():
+            if has_resumed:
+                self.kept.put_back(self._settings.earlier_since_s, only_missing=True)
+                self.kept.prune()
+            self.kept.begin_training()
+        self._is_starting, self._keeps_all = False, not has_resumed
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._stop_hiding()
+        self._is_watching = False  # An audit hook cannot be removed.
+        self._patches.close()
+
+    # -- reading and writing ----------------------------------------------------------------------
+
+    def _audit(self, event: str, args: tuple[Any, ...]) -> None:
+        if event not in _EVENTS or not self._is_watching:
+            return
+        if event == "open":
+            self._on_open(args[0], args[2])
+        elif event == "os.truncate":
+            self._keep(args[0], will_change=True)
+        elif args[-1] in (None, -1):  # The path is not relative to an open folder.
+            if event == "os.rename":
+                self._keep(args[1])
+            if self._keeps_all:
+                self._keep(args[0])
+
+    def _on_open(self, file: Any, flags: int) -> None:
+        # What the set-up appends, such as the header of a table, is taken back with a checkpoint.
+        may_take_back = self._is_starting and self._settings.is_restoring
+        if flags & os.O_TRUNC or (flags & os.O_APPEND and may_take_back):
+            self._keep(file, will_change=True)
+        elif self._is_starting and not flags & (os.O_WRONLY | os.O_CREAT):
+            self._on_read(file)
+
+    def _on_read(self, file: Any) -> None:
+        if not (path := self._path(file)) or (changed_s := self._earlier_time_s(path)) is None:
+            return
+        if changed_s < self._settings.earlier_since_s:  # It is data that the set-up has fetched.
+            return
+        if self._is_hiding and self._is_result(path, changed_s):
+            raise FileNotFoundError(errno.ENOENT, "hidden by `--restore-from coterie`", file)
+        self._reads[path] = changed_s
+        if len(self._reads) > 2 * MAX_READS:
+            self._reads = dict(heapq.nlargest(MAX_READS, self._reads.items(), lambda e: e[1]))
+
+    def _save(self, original: Any, /, *args: Any, **options: Any) -> Any:
+        self._keep(args[1] if len(args) > 1 else options.get("f"), will_change=True)
+        return original(*args, **options)
+
+    def _load(self, original: Any, /, *args: Any, **options: Any) -> Any:
+        if self._is_starting:
+            self._on_read(args[0] if args else options.get("filename", options.get("f")))
+        return original(*args, **options)
+
+    def _keep(self, file: Any, will_change: bool = False) -> None:
+        if not (top := self._path(file)):
+            return
+        with self._unwatched():
+            inner = (os.path.join(at, name) for at, _, names in os.walk(top) for name in names)
+            for path in (top, *inner):
+                is_wanted = self._keeps_all or path not in self._reads
+                if is_wanted and not self._is_cache(path) and self._earlier_time_s(path):
+                    with suppress(FileNotFoundError):  # Any other error stops the script in time.
+                        self.kept.keep(Path(path), will_change=will_change)
+
+    # -- which files are meant --------------------------------------------------------------------
+
+    @contextmanager
+    def _unwatched(self) -> Iterator[None]:
+        earlier, self._thread.is_unwatched = getattr(self._thread, "is_unwatched", False), True
+        try:
+            yield
+        finally:
+            self._thread.is_unwatched = earlier
+
+    def _path(self, file: Any) -> str:
+        """Return the absolute path, or "" for a descriptor and for the accesses of this class."""
+        is_named = isinstance(file, str | bytes | os.PathLike) and os.getpid() == self._pid
+        if not is_named or getattr(self._thread, "is_unwatched", False):
+            return ""
+        with suppress(OSError, ValueError):
+            return os.path.abspath(os.fsdecode(file))
+        return ""
+
+    def _earlier_time_s(self, path: str) -> float | None:
+        """Return when a file was last changed, if an earlier attempt may have changed it."""
+        if path.endswith(CODE_SUFFIXES) or path.startswith((*SYSTEM_FOLDERS, *self._own_folders)):
+            return None
+        with suppress(OSError, ValueError), self._unwatched():
+            found = os.stat(path)
+            is_recent = self._settings.earlier_since_s <= found.st_mtime < self._started_s
+            if stat.S_ISREG(found.st_mode) and (
+                is_recent or found.st_mtime == self._known.get(path)
+            ):
+                return found.st_mtime
+        return None
+
+    def _is_result(self, path: str, changed_s: float | None) -> bool:
+        """Return whether a file is a result of training, rather than a cache or the user's edit."""
+        if changed_s is None or changed_s < self._settings.earlier_since_s or self._is_cache(path):
+            return False
+        return path in self._known or not (self._known and self._is_in_project(path))
+
+    def _is_cache(self, path: str) -> bool:
+        is_hidden = f"{os.sep}." in path and not self._is_in_project(path)
+        return is_hidden or "site-packages" in path or "__pycache__" in path
+
+    def _is_in_project(self, path: str) -> bool:
+        return Path(path).is_relative_to(self._project)
+
+    # -- hiding -----------------------------------------------------------------------------------
+
+    def _hide(self) -> None:
+        for owner, names, replacement in (
+            (os, ("stat", "lstat"), self._stat),
+            (os.path, ("exists", "isfile"), self._exists),  # They are native on Windows.
+            (os, ("listdir",), self._list_names),
+            (os, ("scandir",), self._list_entries),
+            (shutil, ("rmtree",), self._delete_folder),
+        ):
+            for name in names:
+                self._hiding.enter_context(patched(owner, name, replacement))
+
+    def _stop_hiding(self) -> None:
+        self._is_hiding = False
+        self._hiding.close()
+
+    def _is_hidden(self, file: Any) -> bool:
+        path = self._path(file)
+        return bool(path) and self._is_result(path, self._earlier_time_s(path))
+
+    def _stat(self, original: Any, path: Any, **options: Any) -> Any:
+        if options.get("dir_fd") is None and self._is_hidden(path):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        return original(path, **options)
+
+    def _exists(self, original: Any, path: Any, **options: Any) -> bool:
+        return not self._is_hidden(path) and original(path, **options)
+
+    def _list_names(self, original: Any, path: Any = None) -> list[Any]:
+        names = original(path)
+        if not (folder := self._path("." if path is None else path)):
+            return list(names)
+        return [each for each in names if not self._is_hidden(Path(folder, os.fsdecode(each)))]
+
+    def _list_entries(self, original: Any, path: Any = None) -> Any:
+        if not self._path("." if path is None else path):
+            return original(path)
+        with original(path) as entries:
+            return _Entries([each for each in entries if not self._is_hidden(each.path)])
+
+    def _delete_folder(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
+        self._keep(path)
+        with self._unwatched():  # It must find all files, or the folder would stay.
+            original(path, *args, **options)
+
+
+class _Entries(AbstractContextManager["_Entries"]):
+    """Stands in for the iterator of `os.scandir`."""
+
+    def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> _Entries:
+        return self
+
+    def __next__(self) -> os.DirEntry[Any]:
+        return next(self._entries)
+
+    def __exit__(self, *_: object) -> None:
+        return
+
+    close = __exit__

@@ -1,0 +1,68 @@
+"""Checks what a restarted script has loaded before it trains on."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import suppress
+from pathlib import Path
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from coterie.scripts.ranks.contract import SnapshotSettings
+from coterie.scripts.ranks.restore.capture import is_dense, sampled_digest
+from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
+from coterie.scripts.ranks.restore.loops import outermost_index
+from coterie.scripts.ranks.restore.observe import Training
+from coterie.scripts.ranks.restore.origin import Loaded, check_agreement
+from coterie.scripts.ranks.restore.peers import exchange
+
+PATIENCE_S = 60.0  # A rank that only generates data never takes a step.
+
+
+class Restart:
+    """One rank of an attempt that follows a failure or a resume."""
+
+    def __init__(self, settings: SnapshotSettings, kept_folder: Path, training: Training) -> None:
+        self.files = EarlierFiles(settings, kept_folder)
+        self.is_starting = True
+        self.origin = ""  # differs between attempts that have loaded different checkpoints
+        self._restore_from, self._training = settings.restore_from, training
+
+    def before_first_step(self, optimizer: Optimizer, is_model_shared: bool) -> None:
+        """Let a script train from what it has loaded itself.
+
+        Raises:
+            OwnCheckpointFailed: If the ranks have loaded different states.
+        """
+        own = Loaded(self.files.newest_read(), outermost_index(), _count_steps(optimizer))
+        if is_model_shared:
+            own = Loaded(**{**vars(own), "weights": self._training.weights_digest()})
+        ranks = {0: own}
+        if dist.is_initialized():
+            found = exchange("coterie/loaded", vars(own), PATIENCE_S)
+            ranks = {rank: Loaded(**fields) for rank, fields in found.items()}
+        check_agreement(ranks, self._restore_from)
+        has_resumed = any(each.file for each in ranks.values())
+        self.files.begin_training(has_resumed)
+        self.is_starting = False
+        if has_resumed:
+            state = own.loop_index, own.optimizer_steps, own.weights or _sample_weights(optimizer)
+            self.origin = hashlib.sha256(repr(state).encode()).hexdigest()[:16]
+
+
+def _count_steps(optimizer: Optimizer) -> float | None:
+    """Return the steps in an optimizer's state. One that has a state but no counter has 1."""
+    if not any(group["params"] for group in optimizer.param_groups):
+        return None
+    with suppress(Exception):  # Optimizers of other libraries may keep anything there.
+        steps = (float(each.get("step", 1)) for each in optimizer.state.values() if each)
+        return max(steps, default=0.0)
+    return None
+
+
+def _sample_weights(optimizer: Optimizer) -> list[str]:
+    tensors: list[Tensor] = [each for group in optimizer.param_groups for each in group["params"]]
+    shards = (getattr(each, "to_local", each.detach)() for each in tensors[-8:])
+    return [sampled_digest(each) for each in shards if is_dense(each)]

@@ -1,0 +1,176 @@
+"""A restarted script is checked before it trains on, and destroys no earlier result."""
+
+import pytest
+import torch
+
+from coterie.scripts.ranks.kept_files import settle_kept_files
+from tests.scripts.ranks.restore.test_follow import write_script
+from tests.support.followed_ranks import Attempt, assert_same_files
+
+pytestmark = pytest.mark.processes
+long = pytest.mark.long
+
+LOOP = """
+for epoch in range(first, 4):
+    loader.sampler.set_epoch(epoch)
+    for batch in loader:
+        train(batch + torch.randn(3))
+    if rank == 0:
+        torch.save([net.state_dict(), optimizer.state_dict(), epoch + 1], "last.pt")
+        if epoch == 0:
+            torch.save(net.state_dict(), "out/best.pt")
+"""
+SET_UP = """
+import shutil
+first = 0
+os.makedirs("out", exist_ok=True)
+"""
+RESUMES = """
+if os.path.exists("last.pt") and {condition}:
+    weights, state, first = torch.load("last.pt")
+    {load}
+"""
+LOAD_ALL = "net.load_state_dict(weights), optimizer.load_state_dict(state)"
+CLEARS = {
+    "rmtree": "rank or (shutil.rmtree('out'), os.mkdir('out'))\n",
+    "subprocess": "rank or os.system('rm -r out; mkdir out')\n",
+    "rename": "rank or (shutil.rmtree('old', True), os.rename('out', 'old'), os.mkdir('out'))\n",
+}
+
+
+def script(folder, *parts):
+    return write_script(folder, SET_UP + "".join(parts) + LOOP)
+
+
+def resumes(condition="True", load=LOAD_ALL):
+    return RESUMES.format(condition=condition, load=load)
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    return Attempt(folder / "cwd", script(folder), is_followed=False).succeed().cwd
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("stopped")
+    return Attempt(folder / "cwd", script(folder), until={"steps": 15}).succeed()
+
+
+@pytest.fixture
+def restart(stopped, tmp_path):
+    def start(*parts, **settings):
+        attempt = stopped.resumed(tmp_path / "run", known=("last.pt", "out/best.pt"), **settings)
+        attempt.script = script(tmp_path, *parts)
+        return attempt
+
+    return start
+
+
+def assert_unchanged(run, stopped, names=("last.pt", "out/best.pt")):
+    for name in names:
+        assert (run.cwd / name).read_bytes() == (stopped.cwd / name).read_bytes()
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[long] * (at > 1)) for at, name in enumerate(CLEARS)]
+)
+def test_a_set_up_that_empties_its_folder_deletes_no_result(restart, stopped, plain, name):
+    run = restart(CLEARS[name], skips=True).succeed()
+    assert_same_files(run.cwd, plain)
+    assert_unchanged(run, stopped, ["out/best.pt"])
+    assert not run.kept.exists()
+
+
+def test_a_script_that_resumes_itself_gets_back_what_its_set_up_deleted(restart, stopped):
+    run = restart(CLEARS["rmtree"], resumes()).succeed()
+    assert "its own checkpoint" in run.reports("warning")[0]
+    assert_unchanged(run, stopped, ["out/best.pt"])
+    assert settle_kept_files(run.kept.parent, run.cwd) == []
+
+
+def test_a_script_that_starts_over_leaves_its_earlier_results_in_the_run(restart, stopped):
+    run = restart("torch.manual_seed(1)")
+    run.restore = None
+    (warning,) = settle_kept_files(run.succeed().kept.parent, run.cwd)
+    assert str(run.kept) in warning
+    for name in run.known:
+        assert (run.kept / name).read_bytes() == (stopped.cwd / name).read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("load", "has_snapshot", "words"),
+    [(LOAD_ALL, True, "different weights"), ("pass", False, "the loop indices 2 and 0")],
+)
+def test_ranks_that_have_loaded_different_states_take_no_step(
+    restart, stopped, load, has_snapshot, words
+):
+    run = restart(CLEARS["rmtree"], resumes("rank == 0", load))
+    run.restore = run.restore if has_snapshot else None
+    assert all(run.run().codes)
+    assert "OwnCheckpointFailed" in run.reports("error")[0]
+    assert words in run.reports("error")[0]
+    assert not run.reports("progress")
+    assert_unchanged(run, stopped)
+
+
+def test_coterie_s_checkpoint_can_replace_the_script_s(restart, plain):
+    finds = "assert not any('last' in str(e) for e in [*os.listdir(), *os.scandir()])\n"
+    run = restart(finds, CLEARS["rmtree"], resumes(), restore_from="coterie", skips=True).succeed()
+    assert not run.reports("warning")
+    assert_same_files(run.cwd, plain)
+    assert_same_files(run.cwd / "out", plain / "out")
+
+
+def test_a_damaged_checkpoint_of_the_script_is_recognised(restart):
+    run = restart(resumes())
+    (run.cwd / "last.pt").write_bytes(b"PK")
+    assert "after it had read last.pt" in run.run().reports("error")[0]
+
+
+def test_other_weights_that_come_from_no_earlier_file_are_no_resume(restart, plain):
+    run = restart("net.load_state_dict({k: v + 1 for k, v in net.state_dict().items()})\n")
+    run.skips = True
+    assert not run.succeed().reports("warning")
+    assert_same_files(run.cwd, plain)
+
+
+def test_an_uncertain_resume_stops_until_an_option_decides(restart, stopped):
+    warm_start = resumes(load="net.load_state_dict(weights); first = 0")
+    run = restart(CLEARS["rmtree"], warm_start).run()
+    assert "--restore-from script" in run.reports("error")[0]
+    assert "--restore-from coterie" in run.reports("error")[0]
+    assert not run.reports("snapshot")
+    assert_unchanged(run, stopped)
+    run.restore_from = "script"
+    assert run.succeed().reports("progress")[-1]["num_steps"] == 24
+
+
+@pytest.mark.parametrize(("num_steps", "is_replaced"), [(2, False), (8, True)])
+def test_coterie_s_checkpoint_stays_until_the_script_has_passed_it(restart, num_steps, is_replaced):
+    run = restart(resumes(), until={"steps": num_steps}).run()
+    assert run.reports("stop") == [f"steps {num_steps} reached {num_steps}"]
+    assert bool(run.reports("snapshot")) == is_replaced
+
+
+def test_sigterm_reaches_the_script_after_coterie_has_saved(tmp_path, plain):
+    handler = """
+import signal, sys
+def save(*_):
+    torch.save(net.state_dict(), f"handled-{rank}")
+    sys.exit(0)
+signal.signal(signal.SIGTERM, save)
+"""
+    first = Attempt(tmp_path / "first", script(tmp_path, handler), stops=True, terminates=True)
+    first.succeed()
+    assert [each["is_restorable"] for each in first.reports("snapshot")] == [True]
+    torch.testing.assert_close(*(torch.load(first.cwd / f"handled-{rank}") for rank in (0, 1)))
+    assert_same_files(first.resumed(tmp_path / "run").succeed().cwd, plain)
+
+
+def test_a_rank_that_died_in_its_set_up_gets_its_deleted_files_back(restart, stopped):
+    run = restart(CLEARS["rmtree"], "dist.barrier(), os._exit(9)\n").run()
+    assert not (run.cwd / "out/best.pt").exists()
+    assert settle_kept_files(run.kept.parent, run.cwd) == []
+    assert_unchanged(run, stopped)
