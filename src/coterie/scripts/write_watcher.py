@@ -59,6 +59,11 @@ def unwatched() -> Iterator[None]:
         _thread.is_ignored = was_ignored
 
 
+def is_unwatched() -> bool:
+    """Return whether this thread's accesses are Coterie's own."""
+    return _thread.is_ignored
+
+
 @contextmanager
 def writing(path: object) -> Iterator[None]:
     """Tell the process's watcher that native code writes a whole file within the block."""

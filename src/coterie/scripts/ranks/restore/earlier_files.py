@@ -25,6 +25,7 @@ import torch
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.observe import patched
+from coterie.scripts.write_watcher import is_unwatched
 
 MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
@@ -152,6 +153,7 @@ class EarlierFiles:
 
     @contextmanager
     def _unwatched(self) -> Iterator[None]:
+        """Ignore this thread's accesses. The `WriteWatcher` still records what is put back."""
         earlier, self._thread.is_unwatched = getattr(self._thread, "is_unwatched", False), True
         try:
             yield
@@ -159,9 +161,9 @@ class EarlierFiles:
             self._thread.is_unwatched = earlier
 
     def _path(self, file: Any) -> str:
-        """Return the absolute path, or "" for a descriptor and for the accesses of this class."""
+        """Return the absolute path, or "" for a descriptor and for Coterie's own accesses."""
         is_named = isinstance(file, str | bytes | os.PathLike) and os.getpid() == self._pid
-        if not is_named or getattr(self._thread, "is_unwatched", False):
+        if not is_named or is_unwatched() or getattr(self._thread, "is_unwatched", False):
             return ""
         with suppress(OSError, ValueError):
             return os.path.abspath(os.fsdecode(file))
