@@ -134,6 +134,7 @@ def test_every_machine_gets_what_the_scripts_wrote_and_nothing_else(machines):
     assert (m.laptop / "latest" / "shard 1").stat().st_size == 3_000_000
     for name in shared:
         assert len({(m.top / n / name).stat().st_mtime_ns for n in ("desk", "laptop", "pi")}) == 1
+    assert "do not get edited.txt in" in m.screen
     assert "do not get hard.txt, notes.txt, renamed.txt in" in m.screen
     assert str(m.laptop / "result.json") in m.syncs["laptop"].files.paths()
     assert str(m.desk / "secret.txt") not in m.files.paths()

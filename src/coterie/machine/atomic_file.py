@@ -6,7 +6,7 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -50,14 +50,17 @@ def atomic_write(path: Path, is_durable: bool = False, is_secret: bool = False) 
             temporary.unlink(missing_ok=True)
 
 
-def replace_file(source: Path, target: Path) -> None:
+def replace_file(
+    source: Path, target: Path, rename: Callable[[Path, Path], None] | None = None
+) -> None:
     """Rename a file or folder. Windows refuses while a reader or a virus scanner has it open."""
+    rename = rename or os.replace
     for delay_s in RETRY_DELAYS_S if sys.platform == "win32" else ():
         with suppress(PermissionError):
-            os.replace(source, target)
+            rename(source, target)
             return
         time.sleep(delay_s)
-    os.replace(source, target)
+    rename(source, target)
 
 
 def sync_folder(folder: Path) -> None:

@@ -47,7 +47,7 @@ class FolderSync:
         self.files = WrittenFiles(project, project / JOINED_FOLDER / run_id)
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
         self.is_main = is_main
-        self._has_been_main = self._is_current = self._is_sending = False
+        self._may_write, self._is_current, self._is_sending = is_main is None, False, False
         self._done_order, self._notes = "", deque[str]()
         self._retries: dict[str, tuple[float, float]] = {}  # by version: the time and the delay
         self._lock, self._closing, self._closed = threading.RLock(), threading.Lock(), False
@@ -67,7 +67,7 @@ class FolderSync:
         if not (self.is_main and self.is_main()):
             self._is_current = False
         elif not (self._is_current or self._closed):
-            self._has_been_main = True
+            self._may_write = True
             with self._lock, suppress(ProviderUnavailable):
                 if not self._is_current:
                     self.fetch()
@@ -82,8 +82,9 @@ class FolderSync:
             with self._lock, suppress(CoterieError, OSError):
                 self.send(is_last=True)
             self._left.set()
-            with suppress(CoterieError, OSError):
-                if (status := self._status()).may_write or status.notes:
+            status = self._status()
+            with suppress(CoterieError):
+                if status.may_write or status.notes:
                     self._report(status, wait_s=2.0)
             self._client.close()
             if unsent := shared.name_files(status.unsent):
@@ -116,15 +117,15 @@ class FolderSync:
             self._done_order = order
 
     def _status(self) -> FolderStatus:
-        may_write = self.is_main is None or self._has_been_main or self.is_main()
         done_order = self._done_order  # It is read first, because the notes must precede it.
-        names = [each.name for each in self._unsent() if each.state not in ("moved", "withheld")]
+        names = [each.name for each in self._unsent() if self.files.own(each.name)]
+        self._may_write |= bool(names or (self.is_main and self.is_main()))
         return FolderStatus(
             folder=_unicode(str(self.files.project)),
-            unsent=[*map(_unicode, names[:MAX_ANNOUNCED])] if may_write else [],
+            unsent=[*map(_unicode, names[:MAX_ANNOUNCED])],
             notes=[*map(_unicode, [*self._notes])],
             done_order=done_order,
-            may_write=may_write,
+            may_write=self._may_write,
             is_sending=self._is_sending,
             is_leaving=self._left.is_set(),
         )
@@ -167,7 +168,7 @@ class FolderSync:
             each
             for name, each in self.files.records.all().items()
             if not shared.is_hidden(name)
-            if each.state in ("open", "withheld")
+            if (self._may_write and each.state in ("open", "withheld"))
             or (each.written_ns and each.version != exchanged.get(name))
         ]
 
@@ -181,8 +182,6 @@ class FolderSync:
 
     def send(self, is_last: bool) -> None:
         """Offer the new files. `is_last` says that no script here continues to write."""
-        if self.is_main is not None and not (self._has_been_main or self.is_main()):
-            return
         self.files.close_abandoned(is_idle=is_last and self.is_main is None)
         if not (self._due(is_last) or (is_last and self._deleted())):
             return

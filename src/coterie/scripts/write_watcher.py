@@ -240,7 +240,7 @@ class WriteWatcher:
             return None
         if not self._has_room(name):
             return None
-        record = own or Record(name, "open", stamp)
+        record = replace(own or Record(name, "open", stamp), written_ns=self._now_ns())
         was_finished = record.state == "finished" or (
             record.state == "open" and record.was_finished
         )
@@ -306,8 +306,7 @@ class WriteWatcher:
             self._created.pop(target, None)
         if name and record and self._has_room(name):
             moved = new_record(name, record.state, record.stamp, record.target)
-            written_ns = moved.written_ns * self._is_main()
-            moved = replace(moved, written_ns=written_ns, origin=record.origin, pid=record.pid)
+            moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
             self._files.records.put(moved)
             for write in () if keeps_source else self._writes:
                 if write.record.name == old_name:
@@ -344,6 +343,9 @@ class WriteWatcher:
         """Return the name of a path in the project folder, or "" if it is not watched."""
         name = path[len(self._prefix) :].replace(os.sep, "/")
         return name if path.startswith(self._prefix) and self._files.is_watched(name) else ""
+
+    def _now_ns(self) -> int:
+        return time.time_ns() if self._is_main() else 0
 
     def _note_created(self, path: str) -> None:
         self._created[path] = None

@@ -158,7 +158,9 @@ class FolderHub:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):
             peer.reported -= gone
-            self._new_notes.append(f"{agent} has now sent or deleted {shared.name_files(gone)}.")
+            records = filter(None, map(self._files.own, gone))
+            if names := shared.name_files(each.name for each in records if each.origin == agent):
+                self._new_notes.append(f"{agent} has now sent {names}.")
         return shared.FolderOrder(run_id=self._id(), now_ns=now_ns, order=self._order).encode()
 
     def _id(self) -> str:
@@ -245,7 +247,8 @@ class FolderHub:
         name, path = record.name, self._files.project / record.name
         if not os.path.lexists(path):
             return [Entry(name=name, state="missing")] if name in known else []
-        if known.get(name) == record.version or not (entry := self._folder.describe(record)):
+        is_known = known.get(name) == record.version and self._files.own(name)
+        if is_known or not (entry := self._folder.describe(record)):
             return []
         if entry.state != "link":
             self._blocks.add_described(path, entry.info)

@@ -7,6 +7,7 @@ accumulate entries. A record vouches for a file only while its size and modifica
 from __future__ import annotations
 
 import hashlib
+import io
 import itertools
 import json
 import os
@@ -21,12 +22,14 @@ from typing import Literal
 
 import psutil
 
-from coterie.machine.atomic_file import atomic_write
+from coterie.machine.atomic_file import replace_file
 from coterie.runs.folder.find_run import OWN_FILES
 
 RECORDS_FOLDER = "script-files"  # in the run folder
 JOINED_FOLDER = ".coterie"  # in the project folder of a joined machine, with a subfolder per run
 SET_ASIDE = "set-aside"
+# While a restarted script catches up, these functions are replaced by ones that hide its changes.
+_lstat, _mkdir, _replace, _unlink = os.lstat, os.mkdir, os.replace, os.unlink
 UNWATCHED = re.compile(r"\.coterie.*|\.cache|\.git|__pycache__|(site|dist)-packages", re.IGNORECASE)
 VIRTUAL_ENVIRONMENT_MARKS, RUN_MARKS = ("pyvenv.cfg", "conda-meta"), (".in-use", ".backup")
 # A script's own output folder may happen to be the run folder, so only these entries are left out.
@@ -55,7 +58,7 @@ class Record:
 def stamp_of(path: str | Path) -> str:
     """Return a file's size and modification time, or "" if it does not exist."""
     try:
-        status = os.lstat(path)
+        status = _lstat(path)
     except OSError:
         return ""
     return f"{status.st_size} {status.st_mtime_ns}"
@@ -94,13 +97,20 @@ class RecordStore:
 
     def put(self, record: Record) -> None:
         """Add or replace a record."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        with atomic_write(self._folder / key_of(record.name)) as partial:
-            partial.write_bytes(json.dumps(vars(record)).encode())
+        for folder in (
+            () if stamp_of(self._folder) else (*self._folder.parents[2::-1], self._folder)
+        ):
+            with suppress(OSError):
+                _mkdir(folder)
+        partial = self._folder / f".{secrets.token_hex(8)}"
+        with io.FileIO(partial, "x") as file:
+            file.write(json.dumps(vars(record)).encode())
+        replace_file(partial, self._folder / key_of(record.name), _replace)
 
     def drop(self, name: str) -> None:
         """Remove the record of a name, if it has one."""
-        (self._folder / key_of(name)).unlink(missing_ok=True)
+        with suppress(FileNotFoundError):
+            _unlink(self._folder / key_of(name))
 
     def all(self) -> dict[str, Record]:
         """Return all records by name. Only those that have changed are read again."""
@@ -117,7 +127,8 @@ class RecordStore:
 
 def _read(path: Path) -> Record | None:
     try:
-        return Record(**json.loads(path.read_bytes()))
+        with io.FileIO(path) as file:
+            return Record(**json.loads(file.readall()))
     except (OSError, ValueError, TypeError):  # A power failure may leave an empty record.
         return None
 
@@ -177,7 +188,8 @@ class WrittenFiles:
             if is_over and self.records.get(record.name) == record:
                 closed = self.close(record, is_finished=False)
                 if closed and closed.version != record.version:
-                    self.records.put(replace(closed, written_ns=int(closed.stamp.split()[1])))
+                    written_ns = record.written_ns and max(1, int(closed.stamp.split()[1]))
+                    self.records.put(replace(closed, written_ns=written_ns))
 
     def remember(self) -> None:
         """Note the present files, before an attempt that may delete them."""

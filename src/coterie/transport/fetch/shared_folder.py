@@ -159,6 +159,8 @@ class SharedFolder:
             self.keep(name, "the name is not valid Unicode")
             return None
         if record.state != "moved" and self.files.own(name) != record:
+            if stamp_of(path) and self.files.records.get(name) == record:
+                self.keep(name, "the file has changed since the script wrote it")
             return None
         if record.state in ("link", "moved"):
             return entry.model_copy(update=fields | {"target": record.target})
@@ -227,7 +229,9 @@ class SharedFolder:
     def _later_move(self, name: str, written_ns: int, followed: set[str]) -> Record | None:
         for folder in Path(name).parents[:-1]:
             move = self.files.records.get(f"{folder.as_posix()}/")
-            if move and move.state == "moved" and move.name not in followed:
+            # After the clock has jumped back, the order of changes is unknown.
+            is_past = move and move.written_ns < time.time_ns() + NEW_FOLDER_NS
+            if move and is_past and move.state == "moved" and move.name not in followed:
                 is_renamed = move.target and not (self.files.project / folder).exists()
                 if written_ns < move.written_ns + CLOCK_ERROR_NS * bool(is_renamed):
                     return move if self._is_valid(move.target or "x") else None

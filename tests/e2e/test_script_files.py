@@ -1,0 +1,103 @@
+"""The files that a script writes on another host end up in the user's folder."""
+
+import signal
+import time
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+
+from tests.e2e.test_invitations import CODE
+from tests.support.private_network import private_network
+
+pytestmark = [pytest.mark.processes, pytest.mark.long]
+
+SHARDS = """
+import os, shutil, time, safetensors.torch, torch
+import torch.distributed as dist, torch.distributed.checkpoint as dcp
+
+dist.init_process_group("gloo")
+rank, model = dist.get_rank(), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer, double = torch.optim.SGD(model.parameters(), 0.1), torch.compile(abs, backend="eager")
+print("rank", rank, "finds", sorted(name for name in os.listdir() if name.endswith("-first")))
+if not os.path.exists("0-first"):
+    torch.save(rank, f"{rank}-first")
+for step in range(int(os.environ["NUM_STEPS"])):
+    double(model(torch.ones(2))).backward()
+    optimizer.step()
+    print("trained", step)
+    time.sleep(0.1)
+for folder in ("old", "final"):
+    os.makedirs("tmp", exist_ok=True)
+    dcp.save({f"part {rank}": torch.full((500_000,), rank)}, checkpoint_id="tmp")
+    if rank == 0:
+        os.rename("tmp", folder)
+    dist.barrier()
+if rank == 0:
+    shutil.rmtree("old")
+safetensors.torch.save_file(model.module.state_dict(), f"{rank}.safetensors")
+dist.destroy_process_group()
+"""
+MAIN_PROCESS = """
+import atexit, socket, time, coterie, torch
+from torch.utils.data import DataLoader
+
+me, model = coterie.join(), torch.nn.Linear(2, 1)
+optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(torch.ones(16, 2), 8)
+model, optimizer, loader = me.prepare(model, optimizer, loader)
+for epoch in me.epochs(8):
+    for inputs in loader:
+        optimizer.zero_grad()
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.1)
+    if me.is_first:
+        with open("log.txt", "a") as log:
+            print(epoch, socket.gethostname(), file=log)
+        print("finished", epoch)
+        if (epoch, socket.gethostname()) == (2, "laptop"):
+            time.sleep(600)
+if me.is_first:
+    atexit.register(torch.save, model.state_dict(), "final.pt")
+"""
+
+
+def test_the_user_gets_all_shards_and_a_new_host_gets_the_files_of_a_resumed_run(tmp_path):
+    with private_network(tmp_path, "owner", "laptop", "pc") as (owner, laptop, pc):
+        (owner.folder / "train.py").write_text(SHARDS)
+        options = "run", "--invite", "--ranks", 2, "--set", "agents.use_all=true"
+        owner.env["NUM_STEPS"] = laptop.env["NUM_STEPS"] = "10000"
+        run = owner.start(*options, "train.py")
+        agent = laptop.start("join", run.await_output(CODE)[1], "--accept-code")
+        run.await_output("trained 3")
+        run.process.send_signal(signal.SIGTERM)
+        run.wait(), agent.wait()
+        owner.env["NUM_STEPS"] = pc.env["NUM_STEPS"] = "60"
+        run = owner.start(*options, "--resume", "train.py")
+        agent = pc.start("join", run.await_output(CODE)[1], "--accept-code")
+        assert (run.wait(), agent.wait()) == (0, 0), run.output
+    assert "rank 1 finds ['0-first', '1-first']" in agent.output
+    parts = {f"part {rank}": torch.full((500_000,), -1) for rank in range(2)}
+    dcp.load(parts, checkpoint_id=owner.folder / "final", no_dist=True)
+    assert [part.unique().tolist() for part in parts.values()] == [[0], [1]]
+    assert not {"old", "tmp"} & {path.name for path in owner.folder.iterdir()}
+    weights = [safetensors.torch.load_file(owner.folder / f"{n}.safetensors") for n in range(2)]
+    torch.testing.assert_close(*weights)
+
+
+def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_path):
+    with private_network(tmp_path, "owner", "laptop", "pc") as (owner, laptop, pc):
+        (owner.folder / "train.py").write_text(MAIN_PROCESS)
+        run = owner.start("up", "--invite", "--agents", 0, "--wait", 2, "--exact", "train.py")
+        for count, host in enumerate((laptop, pc), 1):
+            host.start("join", run.await_output(CODE, count)[1], "--accept-code")
+            run.await_output(f"ready +{host.name}")
+        log = owner.folder / "log.txt"
+        while not (log.exists() and "2 laptop" in log.read_text()):
+            assert run.process.poll() is None, run.output
+            time.sleep(0.1)
+        laptop.power_off()
+        assert run.wait() == 0, run.output
+    assert log.read_text().splitlines() == [f"{n} {'pc' if n > 2 else 'laptop'}" for n in range(8)]
+    assert torch.load(owner.folder / "final.pt").keys() == {"weight", "bias"}
