@@ -56,7 +56,7 @@ for epoch in me.epochs(8):
         with open("log.txt", "a") as log:
             print(epoch, socket.gethostname(), file=log)
         print("finished", epoch)
-        if (epoch, socket.gethostname()) == (2, "laptop"):
+        if epoch == 2 and open("log.txt").read().count("2 ") == 1:
             time.sleep(600)
 if me.is_first:
     atexit.register(torch.save, model.state_dict(), "final.pt")
@@ -94,10 +94,13 @@ def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_
             host.start("join", run.await_output(CODE, count)[1], "--accept-code")
             run.await_output(f"ready +{host.name}")
         log = owner.folder / "log.txt"
-        while not (log.exists() and "2 laptop" in log.read_text()):
+        while not (log.exists() and "2 " in log.read_text()):
             assert run.process.poll() is None, run.output
             time.sleep(0.1)
-        laptop.power_off()
+        (laptop if log.read_text().split()[-1] == laptop.name else pc).power_off()
         assert run.wait() == 0, run.output
-    assert log.read_text().splitlines() == [f"{n} {'pc' if n > 2 else 'laptop'}" for n in range(8)]
+    epochs, hosts = zip(*map(str.split, log.read_text().splitlines()), strict=True)
+    assert "".join(dict.fromkeys(epochs)) == "01234567"  # A lost epoch is trained again.
+    assert "has not sent" not in run.output
+    assert hosts[2] != hosts[-1]
     assert torch.load(owner.folder / "final.pt").keys() == {"weight", "bias"}

@@ -297,9 +297,13 @@ def test_limits_and_losses_name_the_file_and_the_machine(machines, monkeypatch):
     assert "logs/last.pt" in contents(m.desk)
     for name in ("big", "data/", "out/a"):
         assert f"do not get {name} in {m.laptop} on laptop" in m.screen
+    m.run("laptop", "write('sent')")
+    m.syncs["laptop"].report()
+    m.send()
+    monkeypatch.setattr(script_files, "SILENCE_S", 0.0)
+    assert "has not sent" not in m.screen
     m.run("laptop", "write('shard-1')")
     m.syncs["laptop"].report()
-    monkeypatch.setattr(script_files, "SILENCE_S", 0.0)
     m.hub.finish(lambda: False)
     assert f"shard-1. Only {m.laptop} on its machine" in m.screen
 

@@ -84,8 +84,7 @@ class FolderSync:
             self._left.set()
             status = self._status()
             with suppress(CoterieError):
-                if status.may_write or status.notes:
-                    self._report(status, wait_s=2.0)
+                self._report(status, wait_s=2.0)
             self._client.close()
             if unsent := shared.name_files(status.unsent):
                 print(f"The run has not received {unsent} in {status.folder}.", flush=True)
@@ -118,11 +117,11 @@ class FolderSync:
 
     def _status(self) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
-        names = [each.name for each in self._unsent() if self.files.own(each.name)]
-        self._may_write |= bool(names or (self.is_main and self.is_main()))
+        unsent = [each for each in self._unsent() if self.files.own(each.name)][:MAX_ANNOUNCED]
+        self._may_write |= bool(unsent or (self.is_main and self.is_main()))
         return FolderStatus(
             folder=_unicode(str(self.files.project)),
-            unsent=[*map(_unicode, names[:MAX_ANNOUNCED])],
+            unsent={_unicode(each.name): each.version * (each.state != "open") for each in unsent},
             notes=[*map(_unicode, [*self._notes])],
             done_order=done_order,
             may_write=self._may_write,

@@ -29,6 +29,7 @@ from coterie.transport.fetch.progress import check_free_space
 from coterie.transport.fetch.shared_folder import Entries, Entry, FolderStatus, Verdict
 
 SILENCE_S = 15.0  # after which an agent's files count as lost
+REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and sends a file
 NOTICE_AFTER_S = 5.0
 STOPPED_TIMEOUT_S = 30.0  # for the threads and exit handlers of a script that was stopped
 POLL_S = 0.05
@@ -41,6 +42,7 @@ class _Peer:
     status: FolderStatus = field(default_factory=FolderStatus)
     uploads: dict[str, tuple[Entry, set[int]]] = field(default_factory=dict)  # with missing blocks
     reported: set[str] = field(default_factory=set)  # as lost
+    received: dict[str, str] = field(default_factory=dict)  # versions by name
 
 
 class FolderHub:
@@ -110,11 +112,7 @@ class FolderHub:
         """Wait until the agents have sent their last files, and name those that are missing."""
         self._order = ""
         self._begin_wait()
-        while awaited := [
-            name
-            for name, peer in [*self._peers.items()]
-            if self._is_present(peer) and (peer.status.may_write or peer.status.unsent)
-        ]:
+        while awaited := [name for name, peer in [*self._peers.items()] if self._may_send(peer)]:
             idle_s = time.monotonic() - max(self._began_s, self.last_sending_s)
             if is_stopped() and idle_s > STOPPED_TIMEOUT_S:
                 break
@@ -129,6 +127,21 @@ class FolderHub:
     def _is_present(self, peer: _Peer) -> bool:
         return not peer.status.is_leaving and time.monotonic() - peer.heard_s < SILENCE_S
 
+    def _may_send(self, peer: _Peer) -> bool:
+        is_outdated = time.monotonic() - REPORT_S < peer.heard_s < self._began_s
+        return self._is_present(peer) and (peer.status.may_write or is_outdated)
+
+    def _await_earlier_writers(self, agent: str) -> None:
+        """Let an earlier main process send what it has finished, before its successor fetches."""
+        due_s = time.monotonic() + SEND_DELAY_S
+        while any(
+            (peer.heard_s < due_s or peer.status.is_sending)
+            and time.monotonic() < peer.heard_s + REPORT_S
+            for name, peer in [*self._peers.items()]
+            if name != agent and peer.status.may_write and not peer.status.is_leaving
+        ):
+            time.sleep(POLL_S)
+
     def _begin_wait(self) -> None:
         self._began_s, self._has_notified = time.monotonic(), False
 
@@ -139,7 +152,8 @@ class FolderHub:
             self._log(events.ScriptMode(text=text))
 
     def _report_loss(self, name: str, peer: _Peer) -> None:
-        if unsent := set(peer.status.unsent) - peer.reported:
+        versions = peer.status.unsent.items()
+        if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
             self._new_notes.append(
                 f"{name} has not sent the newest version of {shared.name_files(unsent)}. Only "
@@ -153,7 +167,7 @@ class FolderHub:
         now_ns, status = time.time_ns(), FolderStatus.decode(body)
         peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
         self._new_notes.extend(status.notes)
-        peer.heard_s, peer.status = time.monotonic(), status
+        peer.status, peer.heard_s = status, time.monotonic()
         if status.is_sending:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):
@@ -184,6 +198,8 @@ class FolderHub:
             entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
             complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
             verdicts = [self._judge(e, peer, complete, offer.is_last_chance) for e in entries]
+            judged = zip(entries, verdicts, strict=True)
+            peer.received |= {e.name: e.version for e, v in judged if v == "done" and e.version}
             for key in uploads.keys() - peer.uploads.keys():
                 (self._folder.incoming / key).unlink(missing_ok=True)
             self._new_notes.extend(self._folder.take_notes())
@@ -228,6 +244,8 @@ class FolderHub:
 
     def _on_listing(self, agent: str, body: bytes) -> bytes:
         known, entries = shared.KnownVersions.decode(body).versions, list[Entry]()
+        if not self._order:
+            self._await_earlier_writers(agent)
         with self._lock:
             self._files.close_abandoned(is_idle=bool(self._order))
             records = self._files.records.all()

@@ -78,7 +78,7 @@ class FolderStatus(Message, frozen=True):
     """What an agent regularly tells the run about its folder."""
 
     folder: str = ""
-    unsent: list[str] = Field(default_factory=list)
+    unsent: dict[str, str] = Field(default_factory=dict)  # versions by name; "" for an open file
     notes: list[str] = Field(default_factory=list)
     done_order: str = ""
     may_write: bool = False
