@@ -256,6 +256,10 @@ class RankAgent:
                 is_remote = self._hosting.access is not None
                 where = f"{self._hosting.hello.name}: " * is_remote
                 self._client.send(messages.DataWarning(text=f"{where}{text}"))
+            if (files := self._hosting.files) is not None:
+                files.reclaim()
+                if running:
+                    files.remember()
 
     def _poll_ranks(self) -> None:
         for process in self._ranks:
