@@ -193,10 +193,16 @@ def test_a_finished_run_continues_from_its_weights_if_a_setting_has_changed(tmp_
 
 
 def test_a_script_that_loads_its_own_checkpoint_is_not_advanced_twice(tmp_path, stopped):
-    run = stopped.resumed(tmp_path / "run", skips=True).succeed(own_checkpoint=True)
+    run = stopped.resumed(tmp_path / "run", restore_from="script").succeed(own_checkpoint=True)
     assert [line[:7] for line in printed(run)] == ["epoch 3", "epoch 4"]
     assert "its own checkpoint" in run.reports("warning")[0]
     assert not run.reports("snapshot")[-1]["is_restorable"]
+
+
+def test_a_script_whose_own_checkpoint_lacks_most_state_gets_the_rest(tmp_path, plain, stopped):
+    run = stopped.resumed(tmp_path / "run").succeed(own_checkpoint=True)
+    assert printed(stopped, run) == printed(plain)
+    assert_same_files(run.cwd, plain.cwd)
 
 
 @pytest.mark.parametrize("first_epoch", [2, 4])

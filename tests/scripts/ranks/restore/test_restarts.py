@@ -84,10 +84,42 @@ def test_a_set_up_that_empties_its_folder_deletes_no_result(restart, stopped, pl
 
 
 def test_a_script_that_resumes_itself_gets_back_what_its_set_up_deleted(restart, stopped):
-    run = restart(CLEARS["rmtree"], resumes()).succeed()
+    run = restart(CLEARS["rmtree"], resumes(), restore_from="script").succeed()
     assert "its own checkpoint" in run.reports("warning")[0]
     assert_unchanged(run, stopped, ["out/best.pt"])
     assert settle_kept_files(run.kept.parent, run.cwd) == []
+
+
+@pytest.mark.parametrize("lag", [0, 1], ids=["same-epoch", "repeats-an-epoch"])
+def test_a_script_that_resumes_itself_goes_on_to_coterie_s_checkpoint(restart, plain, lag):
+    """Its own checkpoint lacks the random generator."""
+    run = restart(CLEARS["rmtree"], resumes(), f"first -= {lag}\n").succeed()
+    (warning,) = set(run.reports("warning"))
+    assert "passes on from there to Coterie's checkpoint of step 15" in warning
+    assert run.reports("progress")[-1]["num_steps"] == 24
+    assert_same_files(run.cwd, plain)
+    assert_same_files(run.cwd / "out", plain / "out")
+
+
+def test_a_script_that_was_set_back_further_stays_at_its_own_checkpoint(restart):
+    run = restart(resumes(), "first -= 2\n").succeed()
+    assert run.reports("progress")[-1]["has_passed_over"]
+
+
+def test_a_counter_that_has_returned_to_its_first_value_is_restored(tmp_path):
+    loop = """
+first = count = 0
+if os.path.exists("last.pt"):
+    first, count = torch.load("last.pt")
+for epoch in range(first, 3):
+    for batch in loader:
+        train(batch, count := (count + 1) % 4)
+    rank or torch.save([epoch + 1, count], "last.pt")
+"""
+    path = write_script(tmp_path, loop)
+    plain = Attempt(tmp_path / "plain", path, is_followed=False).succeed()
+    first = Attempt(tmp_path / "first", path, until={"steps": 8}, every_s=0).succeed()
+    assert_same_files(first.resumed(tmp_path / "run").succeed().cwd, plain.cwd)
 
 
 def test_a_script_that_starts_over_leaves_its_earlier_results_in_the_run(restart, stopped):
@@ -149,7 +181,7 @@ def test_an_uncertain_resume_stops_until_an_option_decides(restart, stopped):
 
 @pytest.mark.parametrize(("num_steps", "is_replaced"), [(2, False), (8, True)])
 def test_coterie_s_checkpoint_stays_until_the_script_has_passed_it(restart, num_steps, is_replaced):
-    run = restart(resumes(), until={"steps": num_steps}).run()
+    run = restart(resumes(), until={"steps": num_steps}, restore_from="script").run()
     assert run.reports("stop") == [f"steps {num_steps} reached {num_steps}"]
     assert bool(run.reports("snapshot")) == is_replaced
 

@@ -18,7 +18,7 @@ import operator
 import weakref
 from argparse import Namespace
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import CellType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
@@ -101,13 +101,18 @@ class Capture:
         tensors = {d: self.state.tensors[d].to("cpu", copy=True) for d in wanted if copies_tensors}
         return State(self.state.nodes, tensors, self.state.identities)
 
-    def changes(self) -> State:
-        """Return what differs from the start, and all tensors of the models and optimizers."""
+    def changes(self, earlier: Container[str] = ()) -> State:
+        """Return what differs from the start, and all tensors of the models and optimizers.
+
+        The `earlier` paths have changed before, and are included whatever their value.
+        """
         before = self.start.nodes if self.start else {}
         nodes = {
             path: node
             for path, node in self.state.nodes.items()
-            if node != before.get(path) or (path in self._digests and path.startswith(TRAINED))
+            if node != before.get(path)
+            or path in earlier
+            or (path in self._digests and path.startswith(TRAINED))
         }
         digests = [self._digests[path] for path in nodes if path in self._digests]
         return State(nodes, {each: self.state.tensors[each] for each in digests})

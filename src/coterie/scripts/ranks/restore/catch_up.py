@@ -48,6 +48,11 @@ SKIPPING_WARNING = (
     "The script passes over its finished epochs with its output hidden and its files protected. "
     "Ignore any metrics that it sends to a tracker for those epochs."
 )
+HANDED_OVER_WARNING = (
+    "The script has loaded its own checkpoint, and passes on from there to Coterie's checkpoint of "
+    "step {num:,}, with its output hidden and its files protected. `--restore-from script` would "
+    "keep it at its own."
+)
 LOST_WARNING = (
     "Coterie could not restore {names}. If training depends on these values, the result differs "
     "from that of an uninterrupted run. Keep such state in numbers, tensors, or lists and dicts "
@@ -105,7 +110,7 @@ class CatchUp:
         self.record = record = RankRecord(**part["record"])
         self.beginning = Beginning(**record.beginning)
         self.state: ScriptState | None = None  # is set when the script requests its first batch
-        self.is_skipping = self._has_arrived = False
+        self.is_skipping = self._has_arrived = self._is_handed_over = False
         self._training, self._link, self._quiet = training, link, quiet
         self._position, self._target = Position(**record.position), LoaderPass(**record.source)
         self._saved, self._end = State(record.nodes, part["tensors"]), part["end"]
@@ -130,13 +135,39 @@ class CatchUp:
             has_other_weights=has_loaded and training.weights_digest() != beginning.weights_digest,
             has_moved=loop_indices(False) != beginning.indices,
             has_optimizer_state=training.has_loaded_optimizer,
+            num_passes=self._count_left_out(),
         )
 
-    def begin(self, restored: Iterable[Path]) -> None:
-        """Begin to catch up. The `restored` files have been put back after the script's set-up."""
+    def _count_left_out(self) -> int | None:
+        """Return by how many epochs the script has moved, if it is at most one behind the snapshot.
+
+        A script that is further behind may have been set back on purpose.
+        """
+        first, now, saved = self.beginning.indices, loop_indices(False), self.record.outermost_index
+        if not self._can_skip or saved is None or (len(first), len(now)) != (1, 1):
+            return None
+        key, number = self.beginning.source
+        is_pass_per_epoch = self._target.name == [key, number + saved - first[0]]
+        is_one_loop = self._position.num_batches.keys() == {key}
+        return (
+            now[0] - first[0]
+            if is_pass_per_epoch and is_one_loop and 0 <= saved - now[0] <= 1
+            else None
+        )
+
+    def begin(self, restored: Iterable[Path], is_handed_over: bool) -> None:
+        """Begin to catch up.
+
+        Args:
+            restored: The files that have been put back after the script's set-up.
+            is_handed_over: Whether the script begins at its own checkpoint.
+        """
         is_long = self.record.training_s > MAX_REPEATED_S and self._position.num_steps > 1
-        self.is_skipping = is_long and self._can_skip
-        if self.is_skipping:
+        self._is_handed_over = is_handed_over
+        self.is_skipping = is_handed_over or (is_long and self._can_skip)
+        if is_handed_over:
+            self._link.warn(HANDED_OVER_WARNING.format(num=self.num_steps))
+        elif self.is_skipping:
             self._link.warn(SKIPPING_WARNING)
         elif is_long:
             self._link.warn(REPEATING_WARNING.format(num=self.num_steps))
@@ -237,6 +268,8 @@ class CatchUp:
             raise Diverged("it trains within an expression such as `total += train()`")
         if lost and self.is_skipping:  # Repeated steps have rebuilt those values.
             names = [f"`{name}`" for name in lost[:MAX_NAMES]] + ["others"] * bool(lost[MAX_NAMES:])
+            if self._is_handed_over:  # The script's own checkpoint may have them.
+                raise Diverged(f"Coterie cannot restore {', '.join(names)}")
             self._link.warn(LOST_WARNING.format(names=", ".join(names)))
         source.num_trained, source.first_step = target.num_trained, target.first_step
         training.position = self._position

@@ -27,7 +27,12 @@ from coterie.scripts.ranks.restore.catch_up import CatchUp, Diverged, final_root
 from coterie.scripts.ranks.restore.generators import read_generator
 from coterie.scripts.ranks.restore.loops import loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Batches, Training
-from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed, Start, has_resumed_itself
+from coterie.scripts.ranks.restore.origin import (
+    OwnCheckpointFailed,
+    Start,
+    has_resumed_itself,
+    passes_to_leave_out,
+)
 from coterie.scripts.ranks.restore.peers import Peers
 from coterie.scripts.ranks.restore.position import LoaderPass, batch_digest, order_sources
 from coterie.scripts.ranks.restore.quiet import QuietScript
@@ -145,7 +150,7 @@ class _Follower:
     def fetch(self, batches: Batches) -> Any:
         source = batches.source
         if not self.training.position.num_steps and not source.num_fetched:
-            self._begin(source)
+            self._begin(batches)
         if self._catch_up is not None:
             self._stop_if_requested()
             self._catch_up.before_batch(source)
@@ -224,13 +229,14 @@ class _Follower:
         previous = self.training.source
         return is_known and not source.num_fetched and previous is not None and previous.is_closed
 
-    def _begin(self, source: LoaderPass) -> None:
+    def _begin(self, batches: Batches) -> None:
         """Record the state before a pass that may be the first training pass."""
+        source = batches.source
         if self._peers is None or self._cause or not torch.is_grad_enabled():
             return
         if self._catch_up is not None:
             if source.name == self._catch_up.beginning.source:
-                self._begin_catching_up(self._catch_up, self._peers)
+                self._begin_catching_up(self._catch_up, self._peers, batches)
             return
         try:
             digest = self.training.weights_digest()
@@ -258,7 +264,7 @@ class _Follower:
             num_epochs = training.num_epochs(is_pass_over=source is not training.source) or 0
             done = {"steps": training.position.num_steps, "epochs": num_epochs}
             reason = self._limits.reached(done)
-        if saver is not None and (reason or saver.num_steps_late >= 0):
+        if saver is not None and (reason or saver.is_due(source)):
             if (agreed := self._meet(saver, source, reason)) == HANDLER:
                 self._attendant.call_handler()
             elif agreed:
@@ -361,14 +367,16 @@ class _Follower:
         self._stored_weights = snapshot.weights
         return peers.scatter(lambda rank: part_for(rank, snapshot, self._settings.may_skip))
 
-    def _begin_catching_up(self, catch_up: CatchUp, peers: Peers) -> None:
+    def _begin_catching_up(self, catch_up: CatchUp, peers: Peers, batches: Batches) -> None:
         if self._is_first:
             check_weights(weights_of(self.training.model), self._stored_weights)
         starts = [Start(**each) for each in peers.share(vars(self._describe_start(catch_up)))]
+        restore_from, num_passes = self._settings.restore_from, None
         with _refusing():
-            if has_resumed_itself(starts, self._settings.restore_from, catch_up.num_steps):
-                self._step_aside(catch_up)
-                return
+            is_own = has_resumed_itself(starts, restore_from, catch_up.num_steps)
+        if is_own and (num_passes := passes_to_leave_out(starts, restore_from)) is None:
+            self._step_aside(catch_up)
+            return
         assert self._restart is not None
         assert self._quiet is not None
         files, self._restart = self._restart.files, None
@@ -378,7 +386,11 @@ class _Follower:
         restored = files.kept.put_back(catch_up.beginning.unix_time_s)
         peers.share(None)
         files.kept.discard()
-        catch_up.begin(restored)
+        catch_up.begin(restored, is_handed_over=is_own)
+        if num_passes is not None:
+            self.training.position.leave_out(batches.source, num_passes)
+            self.before_pass(batches.source, batches.data_loader)
+            batches.reopen()
 
     def _describe_start(self, catch_up: CatchUp) -> Start:
         assert self._restart is not None

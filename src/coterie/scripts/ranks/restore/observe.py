@@ -48,8 +48,19 @@ class Listener(Protocol):
 class Batches:
     """Stands in for the iterator of a DataLoader."""
 
-    def __init__(self, inner: Iterator[Any], source: LoaderPass, fetch: Callable[..., Any]) -> None:
-        self.inner, self.source, self._fetch = inner, source, fetch
+    def __init__(
+        self,
+        loader: DataLoader[Any],
+        iterate: Callable[[DataLoader[Any]], Iterator[Any]],
+        source: LoaderPass,
+        fetch: Callable[..., Any],
+    ) -> None:
+        self.source, self.data_loader, self._iterate, self._fetch = source, loader, iterate, fetch
+        self.reopen()
+
+    def reopen(self) -> None:
+        """Begin the pass, in the order that the loader has now."""
+        self.inner = self._iterate(self.data_loader)
 
     def __iter__(self) -> Batches:
         return self
@@ -77,6 +88,7 @@ class Training:
         self.stepped: list[Optimizer] = []  # in the newest step
         self.has_loaded_weights = self.has_loaded_optimizer = False
         self.num_batches = 0  # of all loaders
+        self.has_saved = False  # whether the script has called `torch.save` since the last snapshot
         self._wrappers: list[weakref.ref[nn.Module]] = []
         self._optimizers: list[weakref.ref[Optimizer]] = []
         self._trains_model = weakref.WeakKeyDictionary[Optimizer, bool]()
@@ -140,6 +152,7 @@ class Training:
             patched(torch.amp.GradScaler, "__init__", self._create_scaler),
             patched(nn.Module, "load_state_dict", self._load_weights),
             patched(Optimizer, "load_state_dict", self._load_optimizer),
+            patched(torch, "save", self._save),
             patched(DataLoader, "__iter__", never_compiled(self._iterate)),
             patched(torch.autograd, "backward", self._backward),
             register_optimizer_step_pre_hook(never_compiled(self._before_step)),
@@ -177,6 +190,10 @@ class Training:
         self.has_loaded_optimizer = True
         return original(*args, **options)
 
+    def _save(self, original: Any, /, *args: Any, **options: Any) -> Any:
+        self.has_saved = True
+        return original(*args, **options)
+
     def _backward(self, original: Any, /, *args: Any, **options: Any) -> Any:
         # Reentrant checkpointing calls this function again, with a list.
         is_loss = not torch.compiler.is_compiling() and args and isinstance(args[0], Tensor)
@@ -192,7 +209,7 @@ class Training:
         if source is None:
             return original(loader)
         self._listener.before_pass(source, loader)
-        return Batches(original(loader), source, self._uncompiled_fetch)
+        return Batches(loader, original, source, self._uncompiled_fetch)
 
     def _fetch(self, batches: Batches) -> Any:
         if not self._is_home:

@@ -24,6 +24,7 @@ class Start:
     has_other_weights: bool = False
     has_moved: bool = False  # whether its loops have other indices
     has_optimizer_state: bool = False
+    num_passes: int | None = None  # that it leaves out, if Coterie's checkpoint follows shortly
 
 
 def has_resumed_itself(starts: Sequence[Start], restore_from: RestoreFrom, num_steps: int) -> bool:
@@ -59,6 +60,15 @@ def has_resumed_itself(starts: Sequence[Start], restore_from: RestoreFrom, num_s
         f"weights. {KEPT} Use {SCRIPT_OPTION}, or `--resume --restore-from coterie` to continue "
         f"from Coterie's checkpoint of step {num_steps:,}."
     )
+
+
+def passes_to_leave_out(starts: Sequence[Start], restore_from: RestoreFrom) -> int | None:
+    """Return the passes that precede a script's own checkpoint, if it can go on to Coterie's.
+
+    Coterie's checkpoint loses fewer steps, and has state that most scripts do not save.
+    """
+    numbers = {each.num_passes for each in starts}
+    return numbers.pop() if len(numbers) == 1 and restore_from == "auto" else None
 
 
 @dataclass(frozen=True)

@@ -77,6 +77,11 @@ class Position:
             keeps_workers=loader.persistent_workers,
         )
 
+    def leave_out(self, source: LoaderPass, num_passes: int) -> None:
+        """Number a pass as if so many had preceded it."""
+        source.number += num_passes
+        self.num_passes[source.key] += num_passes
+
     def count_batch(self, source: LoaderPass) -> None:
         """Count a batch that a pass has yielded."""
         if not source.num_fetched:

@@ -18,6 +18,8 @@ from coterie.scripts.ranks.restore.snapshots import Beginning, RankRecord, Snaps
 MEETING_INTERVAL_S = 1.0
 MIN_SNAPSHOT_INTERVAL_S = 3.0
 SNAPSHOT_SHARE = 0.01  # of the time
+SHARE_AFTER_SCRIPT = 0.05  # of the time, for snapshots that follow the script's own
+MEETINGS_PER_STRIDE = 10  # at most, at the beginnings of epochs
 PATIENCE_S = 2.0
 MAX_MISSED = 4
 SAVE_WARNING = "Coterie could not save the script's state ({error}). A restart loses more steps."
@@ -38,6 +40,7 @@ class Schedule:
     stride: int = 1
     num_missed: int = 0  # in a row
     save_at_s: float = 0.0
+    may_save_s: float = 0.0  # from then on, a snapshot follows each checkpoint of the script
 
     def step_s(self, now_s: float, num_steps: int) -> float:
         """Return the mean duration of the steps since the last meeting."""
@@ -62,6 +65,8 @@ class Schedule:
         """Choose the time of the next snapshot."""
         automatic_s = max(MIN_SNAPSHOT_INTERVAL_S, cost_s / SNAPSHOT_SHARE)
         self.save_at_s = now_s + (automatic_s if self.every_s is None else self.every_s)
+        is_automatic = self.every_s is None
+        self.may_save_s = now_s + cost_s / SHARE_AFTER_SCRIPT if is_automatic else self.save_at_s
 
 
 @dataclass
@@ -83,11 +88,19 @@ class Saver:
         """The number of steps since a meeting became due, which is negative before."""
         return self.training.position.num_steps - self.schedule.met_step - self.schedule.stride
 
+    def is_due(self, source: LoaderPass) -> bool:
+        """Return whether the ranks meet before this batch. Scripts usually save between epochs."""
+        is_long = MEETINGS_PER_STRIDE * (source.length or 0) >= self.schedule.stride
+        is_new = self.training.position.num_steps > self.schedule.met_step
+        is_new_epoch = source.is_even and is_long and is_new and not source.num_fetched
+        return is_new_epoch or self.num_steps_late >= 0
+
     def meet(self, source: LoaderPass, stop_reason: str) -> str:
         """Meet the other ranks, and save if that is due. Return why all of them stop, or ""."""
         schedule, num_steps = self.schedule, self.training.position.num_steps
         now_s = time.monotonic()
-        if self.link.take_save_request() or stop_reason:
+        follows_script = self.training.has_saved and now_s >= schedule.may_save_s
+        if self.link.take_save_request() or stop_reason or follows_script:
             schedule.save_at_s = 0.0
         own = [schedule.next_stride(now_s, num_steps), now_s >= schedule.save_at_s, stop_reason]
         plan = self.peers.meet(num_steps, own, schedule.patience_s(now_s, num_steps))
@@ -95,6 +108,7 @@ class Saver:
         if should_save:
             start_s = time.monotonic()
             self._save(source)
+            self.training.has_saved = False
             schedule.record_snapshot(time.monotonic(), time.monotonic() - start_s)
         schedule.record_meeting(time.monotonic(), num_steps, stride)
         return str(agreed_reason)

@@ -27,10 +27,14 @@ class ScriptState:
         self._training = training
         self._modules = _own_modules()
         self._start = Capture(self._roots()).as_start(copies_tensors=is_restoring)
+        # A counter may return to its first value, while the script's own checkpoint has another.
+        self._changed: set[str] = set()
 
     def changes(self) -> State:
         """Return what has changed since the start."""
-        return Capture(self._roots(), self._start).changes()
+        changes = Capture(self._roots(), self._start).changes(self._changed)
+        self._changed = set(changes.nodes)
+        return changes
 
     def restore(self, saved: State) -> tuple[list[str], set[str]]:
         """Assign saved changes. Return the names of the lost values and of the replaced ones."""
@@ -42,6 +46,7 @@ class ScriptState:
                 if value is not values.get(name, MISSING):
                     Variable(scopes[scope][0], name, scopes[scope][1]).assign(value)
         self._start.tensors.clear()
+        self._changed = set(saved.nodes)
         return sorted({_readable(path) for path in assignment.lost}), assignment.replaced
 
     def reset_numbers(self) -> None:
