@@ -14,7 +14,7 @@ from tests.support.private_network import private_network
 pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 SHARDS = """
-import os, shutil, time, safetensors.torch, torch
+import os, shutil, signal, time, safetensors.torch, torch
 import torch.distributed as dist, torch.distributed.checkpoint as dcp
 
 dist.init_process_group("gloo")
@@ -23,7 +23,13 @@ optimizer, double = torch.optim.SGD(model.parameters(), 0.1), torch.compile(abs,
 print("rank", rank, "finds", sorted(name for name in os.listdir() if name.endswith("-first")))
 if not os.path.exists("0-first"):
     torch.save(rank, f"{rank}-first")
+stops = torch.zeros(1)
+signal.signal(signal.SIGTERM, lambda *_: stops.add_(1))
 for step in range(int(os.environ["NUM_STEPS"])):
+    dist.all_reduce(total := stops.clone())
+    if total:
+        dcp.save({f"part {rank}": torch.ones(9)}, checkpoint_id="stopped")
+        raise SystemExit
     double(model(torch.ones(2))).backward()
     optimizer.step()
     print("trained", step)
@@ -73,6 +79,7 @@ def test_the_user_gets_all_shards_and_a_new_host_gets_the_files_of_a_resumed_run
         run.await_output("trained 3")
         run.process.send_signal(signal.SIGTERM)
         run.wait(), agent.wait()
+        assert len([*(owner.folder / "stopped").glob("*.distcp")]) == 2, run.output
         owner.env["NUM_STEPS"] = pc.env["NUM_STEPS"] = "60"
         run = owner.start(*options, "--resume", "train.py")
         agent = pc.start("join", run.await_output(CODE)[1], "--accept-code")

@@ -304,7 +304,7 @@ def test_limits_and_losses_name_the_file_and_the_machine(machines, monkeypatch):
     assert "has not sent" not in m.screen
     m.run("laptop", "write('shard-1')")
     m.syncs["laptop"].report()
-    m.hub.finish(lambda: False)
+    m.hub.finish(str)
     assert f"shard-1. Only {m.laptop} on its machine" in m.screen
 
 
@@ -316,7 +316,7 @@ def test_a_new_main_process_gets_the_files_and_only_its_own_are_sent(machines):
     sync.work()
     assert contents(m.laptop) == {"stale.pt": "x"}
     is_main.set()
-    sync.catch_up()
+    sync.await_files()
     m.run("laptop", "open('log', 'a').write('2')")
     sync.close()
     assert contents(m.desk) == {"log": "12"}

@@ -207,8 +207,9 @@ class CoordinatorProcess:
 
     def _collect_script_files(self) -> None:
         run = self.coordinator.run
+        main = run.progress.main_agent if isinstance(run, Run) and not run.failure else ""
         if self._offer.shares_written_files and not run.is_model_lost:
-            self._hub.finish(lambda: self._recorder.is_interrupted or bool(run.failure))
+            self._hub.finish(lambda: "" if self._recorder.is_interrupted else main)
 
     def _offer_files(self) -> None:
         if self._offer.shares_written_files:

@@ -46,11 +46,11 @@ class AgentFolder:
 
         def catch_up() -> None:
             if script == (os.getpid(), threading.get_ident()):
-                sync.catch_up()
+                sync.await_files()
 
         if is_resumed:  # The script may read its files before it is known who is the main process.
             sync.fetch()
-        atexit.register(lambda: os.getpid() == script[0] and sync.close())
+        atexit.register(lambda: sync.close() if os.getpid() == script[0] else None)
         before_leaving.append(sync.close)
         WriteWatcher(sync.files, is_main, catch_up).install()
         sync.start()

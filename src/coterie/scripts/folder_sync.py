@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from coterie.errors import CoterieError
+from coterie.errors import CoterieError, quoted
 from coterie.machine.byte_ranges import ByteRange
 from coterie.runs.folder.run_lock import exclusive_use
 from coterie.runs.folder.written_files import JOINED_FOLDER, Record, WrittenFiles, key_of, stamp_of
@@ -48,6 +48,7 @@ class FolderSync:
         self._folder = shared.SharedFolder(self.files, client.name, is_hub=False)
         self.is_main = is_main
         self._may_write, self._is_current, self._is_sending = is_main is None, False, False
+        self._has_failed = False
         self._done_order, self._notes = "", deque[str]()
         self._retries: dict[str, tuple[float, float]] = {}  # by version: the time and the delay
         self._lock, self._closing, self._closed = threading.RLock(), threading.Lock(), False
@@ -62,16 +63,24 @@ class FolderSync:
         for thread in self._threads:
             thread.start()
 
-    def catch_up(self) -> None:
+    def await_files(self) -> None:
         """If this agent has become the main process, wait until it has its predecessors' files."""
+        if not self._has_failed:  # After a failure, only the background thread tries again.
+            with suppress(CoterieError):
+                self._catch_up()
+
+    def _catch_up(self) -> None:
         if not (self.is_main and self.is_main()):
             self._is_current = False
         elif not (self._is_current or self._closed):
-            self._may_write = True
-            with self._lock, suppress(ProviderUnavailable):
-                if not self._is_current:
-                    self.fetch()
-            self._is_current = True
+            with self._lock:
+                self._may_write = True
+                try:
+                    if not self._is_current:
+                        self.fetch()
+                        self._is_current = True
+                finally:
+                    self._has_failed = not self._is_current
 
     def close(self) -> None:
         """Send the last files, and leave. Any thread may call it."""
@@ -106,18 +115,24 @@ class FolderSync:
         with self._lock:
             if self._closed:
                 return
-            self.catch_up()
+            self._catch_up()
             if (order := self._order) in ("", self._done_order):
                 self.send(is_last=False)
                 return
-            self.send(is_last=True)
-            if order.startswith("fetch"):
-                self.fetch()
+            try:
+                self.send(is_last=True)
+                if order.startswith("fetch"):
+                    self.fetch()
+            except ProviderUnavailable:
+                raise
+            except Exception as error:  # The run waits for this agent.
+                problem = f"{self._client.name} could not exchange the script's files"
+                self._notes.append(f"{problem}: {quoted(error)}")
             self._done_order = order
 
     def _status(self) -> FolderStatus:
         done_order = self._done_order  # It is read first, because the notes must precede it.
-        unsent = [each for each in self._unsent() if self.files.own(each.name)][:MAX_ANNOUNCED]
+        unsent = [each for each in self._unsent() if self._can_send(each)][:MAX_ANNOUNCED]
         self._may_write |= bool(unsent or (self.is_main and self.is_main()))
         return FolderStatus(
             folder=_unicode(str(self.files.project)),
@@ -170,6 +185,10 @@ class FolderSync:
             if (self._may_write and each.state in ("open", "withheld"))
             or (each.written_ns and each.version != exchanged.get(name))
         ]
+
+    def _can_send(self, record: Record) -> bool:
+        num_bytes = int(record.stamp.partition(" ")[0] or 0)
+        return num_bytes <= shared.MAX_FILE_BYTES and self.files.own(record.name) is not None
 
     def _due(self, is_last: bool) -> list[Record]:
         return [

@@ -122,7 +122,7 @@ class WriteWatcher:
                     handlers[event](*args)
 
         sys.addaudithook(audit)
-        builtins.open = io.open = _Open(io.open, self._open)  # type: ignore[assignment]
+        builtins.open = io.open = _Open(io.open, self._open)
         for module, name in NATIVE_WRITERS:
             after_import(module, functools.partial(self._wrap_writer, name))
         after_import("torch.jit", lambda jit: self._wrap_writer("save", jit.RecursiveScriptModule))

@@ -31,7 +31,7 @@ from coterie.transport.fetch.shared_folder import Entries, Entry, FolderStatus, 
 SILENCE_S = 15.0  # after which an agent's files count as lost
 REPORT_S, SEND_DELAY_S = 2.5, 0.5  # within which an agent normally reports, and sends a file
 NOTICE_AFTER_S = 5.0
-STOPPED_TIMEOUT_S = 30.0  # for the threads and exit handlers of a script that was stopped
+IDLE_TIMEOUT_S = 30.0  # at the end, for agents that neither send a file nor leave
 POLL_S = 0.05
 HOME = "the run's machine"
 
@@ -108,13 +108,16 @@ class FolderHub:
         self.tick()
         return True
 
-    def finish(self, is_stopped: Callable[[], bool]) -> None:
-        """Wait until the agents have sent their last files, and name those that are missing."""
+    def finish(self, busy_agent: Callable[[], str]) -> None:
+        """Wait until the agents have sent their last files, and name those that are missing.
+
+        `busy_agent` returns the agent, if any, whose script may take as long as it needs to exit.
+        """
         self._order = ""
         self._begin_wait()
         while awaited := [name for name, peer in [*self._peers.items()] if self._may_send(peer)]:
             idle_s = time.monotonic() - max(self._began_s, self.last_sending_s)
-            if is_stopped() and idle_s > STOPPED_TIMEOUT_S:
+            if busy_agent() not in awaited and idle_s > IDLE_TIMEOUT_S:
                 break
             self._notify(awaited)
             mark_alive()
