@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.script_output import ENDED_LINE
 from tests.scripts.user_loop.test_script import (
     MEMBERSHIP,
     STOP,
@@ -124,6 +125,52 @@ def test_unsupported_features_ask_for_real_ranks(tmp_path, monkeypatch, text, me
     with pytest.raises(Relaunched) as caught:
         run_fit(tmp_path, monkeypatch, text, Orders())
     assert message in caught.value.args[0].reason
+
+
+def test_all_gather_in_a_function_of_any_name_is_refused(tmp_path, monkeypatch):
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+    text = """gather = model.all_gather
+model.on_train_epoch_end = lambda: gather(1)
+fit(max_steps=1, enable_checkpointing=False)"""
+    reason = run_fit(tmp_path, monkeypatch, text, orders)
+    assert refusal("shared/gather") in f"{reason} {orders.sent}"
+
+
+STOPPING = """def stop(trainer): trainer.should_stop = True
+class Stop(L.Callback):
+    def on_train_batch_end(self, trainer, *_):
+        self.{flag} = True
+        {statement}
+fit(max_steps=2, enable_checkpointing=False, callbacks=[Stop()])"""
+
+
+@pytest.mark.parametrize(
+    ("flag", "statement", "is_agreed"),
+    [
+        ("is_done", "trainer.should_stop = self.is_done", True),
+        ("should_stop", "stop(trainer)", True),
+        ("is_done", "stop(trainer)", False),
+    ],
+)
+def test_a_stop_is_agreed_on_or_named(tmp_path, monkeypatch, flag, statement, is_agreed):
+    orders, keys = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP), []
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+    monkeypatch.setattr(GroupAgent, "collect", lambda self, key, value: keys.append(key) or [value])
+    run_fit(tmp_path, monkeypatch, STOPPING.format(flag=flag, statement=statement), orders)
+    assert any(" stop " in key for key in keys) == is_agreed
+    assert ("sets `trainer.should_stop` at train.py:5" in str(orders.sent)) != is_agreed
+
+
+def test_a_stop_by_lightning_itself_causes_no_warning(tmp_path, monkeypatch):
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+    text = """model.training_step = lambda *_: model.log("loss", 1.0) or model(torch.ones(32)).sum()
+stopping = L.pytorch.callbacks.EarlyStopping("loss", stopping_threshold=2.0)
+fit(limit_train_batches=2, max_epochs=2, enable_checkpointing=False, callbacks=[stopping])
+assert stopping.stopping_reason_message"""
+    assert run_fit(tmp_path, monkeypatch, f"import torch\n{text}", orders) == ENDED_LINE
+    assert "should_stop" not in str(orders.sent)
 
 
 def test_an_unsupported_version_is_refused(tmp_path, monkeypatch):

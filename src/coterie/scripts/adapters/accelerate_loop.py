@@ -27,16 +27,24 @@ from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.script_batches import Items, ScriptBatches
 from coterie.scripts.adapters.shared_ddp.call_sites import locate
 from coterie.scripts.adapters.step_gradient import Part
-from coterie.scripts.adapters.unsupported import script_frames
+from coterie.scripts.adapters.unsupported import script_frames, script_place
+from coterie.scripts.user_loop.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.proxies import gradient_versions
 from coterie.scripts.user_loop.schedules import find_schedulers
+from coterie.scripts.user_loop.script_variables import ScriptVariables
 from coterie.tasks.datasets.samples import to_device
 
 REPEAT_WARNING = (
     "A step was interrupted, so the script's loop receives its batches a second time. A counter "
     "that does not check accelerator.sync_gradients counts that step twice."
 )
+PEEK_WARNING = (
+    "The script takes a training batch at {place} (`{code}`) without training on it. That batch "
+    "may hold only this agent's samples, and weights that the script loads afterwards replace the "
+    "run's. To look at a batch, write `next(iter(loader))` outside any loop."
+)
+REGISTER_REMEDY = "keep it in an object that you pass to accelerator.register_for_checkpointing"
 
 
 def training_loader(loaders: list[Any]) -> Any:
@@ -81,6 +89,8 @@ class AccelerateLoop(AcceleratedTraining):
         self._is_trained = self._trains_in_train_mode = False
         self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
+        self._numbers = ChangedNumbers()
+        self._peek_warning = _peek_warning()  # until the script trains on its first batch
 
     @property
     def is_evaluating(self) -> bool:
@@ -104,7 +114,7 @@ class AccelerateLoop(AcceleratedTraining):
             loader.end()
 
     def backward(self, loss: Tensor, run: Callable[[Tensor], None]) -> None:
-        self._is_trained = True
+        self._is_trained, self._peek_warning = True, ""
         self._trains_in_train_mode = any(model.training for model in self._use.models)
         for buffer, saved in self._saved_buffers:
             buffer.data.copy_(saved)
@@ -165,6 +175,8 @@ class AccelerateLoop(AcceleratedTraining):
             if self.steps.is_open and not self._is_trained:  # the script only looked at a batch
                 self.steps.cancel_step()
                 self._groups = []
+                if self._peek_warning:
+                    self.me.warn(self._peek_warning)
             self.steps.begin_epoch(num_skipped)
             return
         (optimizer,), first_step = self._use.optimizers, self._use.first_step
@@ -180,6 +192,7 @@ class AccelerateLoop(AcceleratedTraining):
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
+        self.me.register_state(changed_numbers=self._numbers)
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""
@@ -191,12 +204,23 @@ class AccelerateLoop(AcceleratedTraining):
                 scheduler.load_state_dict(state)
         if not (self._repeated or steps.batches.peek(1)):
             return []
-        if not steps.is_open and not steps.begin_step():
-            return []
+        if not steps.is_open:
+            if not steps.begin_step():
+                return []
+            self._follow_numbers()
         self.accelerator.sync_gradients = True  # until `accumulate` decides otherwise
         num = accumulate - self.accelerator.step % accumulate
         self._groups.append(self._repeated.pop(0) if self._repeated else steps.batches.take(num))
         return self._groups[-1]
+
+    def _follow_numbers(self) -> None:
+        """Note the script's numbers, and name those that passing over missed steps has changed."""
+        if self.steps.is_catching_up:
+            return
+        variables = ScriptVariables(next(script_frames(), None))
+        if keys := self._numbers.unrestored(variables):
+            self.me.warn(unrestored_warning(keys, REGISTER_REMEDY))
+        self._numbers.observe_step(variables)
 
     def _give(self, loader: Any, parts: list[Part]) -> Iterator[Any]:
         is_last_group = not self._repeated and not self.steps.batches.peek(1)
@@ -222,11 +246,24 @@ class AccelerateLoop(AcceleratedTraining):
                 raise real_ranks_needed("shared/loop", "it skips or prefetches a batch")
 
 
+def _current_statement() -> tuple[ast.AST, ast.stmt | None]:
+    frame = next(script_frames(), None)
+    return locate((frame.f_code.co_filename, frame.f_lineno) if frame else ("", 0))
+
+
+def _peek_warning() -> str:
+    _, statement = _current_statement()
+    code = ast.unparse(statement).partition("\n")[0] if statement else "next(batches)"
+    return PEEK_WARNING.format(place=script_place(), code=code)
+
+
 def _is_peeking() -> bool:
-    """Return whether the script looks at one batch, and so may still load a checkpoint."""
-    if (frame := next(script_frames(), None)) is None:
-        return False
-    function, statement = locate((frame.f_code.co_filename, frame.f_lineno))
+    """Return whether the script looks at one batch, and so may still load a checkpoint.
+
+    A script that trains on that batch after all is sent to real ranks. Other ways of looking at a
+    batch are noticed afterwards, and cause a warning.
+    """
+    function, statement = _current_statement()
     loops = (each for each in ast.walk(function) if isinstance(each, ast.For | ast.While))
     if statement is None or any(statement in ast.walk(loop) for loop in loops):
         return False

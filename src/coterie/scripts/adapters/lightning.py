@@ -22,6 +22,7 @@ from coterie.scripts.adapters.lightning_internals import (
 from coterie.scripts.adapters.lightning_strategy import FitHooks, SharedStrategy, TrainingLoader
 from coterie.scripts.adapters.patching import AdaptedScript, Library
 from coterie.scripts.adapters.refusals import real_ranks_needed
+from coterie.scripts.adapters.unsupported import is_called_by_script, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
 
 Original = Callable[..., Any]
@@ -32,6 +33,10 @@ DEVICES_WARNING = (
 )
 SYNC_NORM_PROBLEM = (
     "With sync_batchnorm=True, BatchNorm still uses only the samples of each agent under Lightning."
+)
+STOP_WARNING = (
+    "The script sets `trainer.should_stop` at {place}, where the agents do not agree on it, so "
+    "some of them may train on. Set it directly in a method of the LightningModule or a callback."
 )
 _REPLACED_STRATEGIES = ("auto", "ddp", "single_device", "DDPStrategy", "SingleDeviceStrategy")
 
@@ -46,6 +51,7 @@ def patch(package: ModuleType) -> None:
 
     library.patch(package.Trainer, "__init__", functools.partial(_create, package, library))
     library.patch(package.Trainer, "train_dataloader", _own_loader)
+    library.patch(package.Trainer, "__setattr__", _set_attribute)
     library.patch(package.LightningModule, "log", _log)
     library.patch(package.LightningModule, "lr_scheduler_step", _step_scheduler)
     library.patch(package.callbacks.ModelCheckpoint, "format_checkpoint_name", _checkpoint_name)
@@ -100,6 +106,17 @@ def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
     """Return the script's loader, so that a hook can read it without beginning an epoch."""
     loader = get(trainer)
     return loader.original if isinstance(loader, TrainingLoader) else loader
+
+
+def _set_attribute(
+    script: AdaptedScript, assign: Original, trainer: Any, name: str, value: Any
+) -> None:
+    """Warn of a stop that was not foreseen. Agreeing after every batch would cost a round trip."""
+    if name == "should_stop" and value and is_called_by_script():
+        fit = script.state(LightningFit)
+        if fit.has_begun and not fit.may_stop_alone:
+            script.me.warn(STOP_WARNING.format(place=script_place()))
+    assign(trainer, name, value)
 
 
 def _log(

@@ -195,5 +195,6 @@ class FitHooks:
 
 
 def _mentions(method: object, name: str) -> bool:
+    """Return whether a method uses an attribute. Uses elsewhere are caught when they happen."""
     function: Any = inspect.unwrap(method) if inspect.isroutine(method) else None
     return hasattr(function, "__code__") and name in function.__code__.co_names

@@ -60,6 +60,14 @@ def script_frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
+def is_called_by_script() -> bool:
+    """Return whether the user's code has called Coterie directly, rather than through a library."""
+    frame = inspect.currentframe()
+    while frame is not None and _package(frame.f_globals) == "coterie":
+        frame = frame.f_back
+    return frame is not None and frame is next(script_frames(), None)
+
+
 def _package(scope: dict[str, Any]) -> str:
     return str(scope.get("__name__")).partition(".")[0]
 

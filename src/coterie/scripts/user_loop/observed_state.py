@@ -1,7 +1,8 @@
 """Learns from a script's steps which of its variables have to survive a failure.
 
 A counter is an integer that has grown by one with every step, or with every batch. A result is a
-copy of the weights, or a number with "best" in its name, once it has changed.
+copy of the weights, or a number with "best" in its name, once it has changed. `ChangedNumbers`
+reports the numbers that are neither, so that the name decides nothing in silence.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.scripts.user_loop.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.loop import ScriptLoop
 from coterie.scripts.user_loop.observed_state import ObservedState, StepCounter
 from coterie.scripts.user_loop.open_step import restore_buffers
@@ -37,6 +38,11 @@ NOT_RESTORED_WARNING = (
 RESTARTED_RATE_WARNING = (
     "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
     "had reached {before:.3g}. Pass the values that it is computed from to me.register_state."
+)
+REGISTER_REMEDY = "keep it in a dict and pass that dict to me.register_state"
+UNREGISTERED_WARNING = (
+    "The run has saved the state `{name}`, but the script registers nothing under that name, so it "
+    "was not restored. Pass it to me.register_state as `{name}=`, before the first epoch."
 )
 RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
 State = dict[str, Any]
@@ -96,6 +102,7 @@ class LoopState(ScriptState):
         self._loop, self._warn, self._has_schedulers = loop, warn, has_schedulers
         self._send = send
         self._observed = ObservedState(loop.model, loop.accumulate)
+        self._numbers = ChangedNumbers()
         self._position = BEFORE_BATCH
         self._frame: FrameType | None = None  # set while the script waits
         self._step: State = {}  # describes the script's latest optimizer step
@@ -155,7 +162,10 @@ class LoopState(ScriptState):
         if self._pending is None and self._position == IN_STEP:
             settings = self._read_settings()  # loading a state may have changed them
             self._check_rate(settings)
-            self._observed.observe_step(ScriptVariables(self._frame), is_new_epoch)
+            variables = ScriptVariables(self._frame)
+            self._report_numbers(variables)  # of a state that needed no catching up
+            self._numbers.observe_step(variables)
+            self._observed.observe_step(variables, is_new_epoch)
             num_agreed = (
                 0 if is_new_epoch else self._step["agreed"][1],
                 self.num_agreed[epoch + 1],
@@ -202,6 +212,7 @@ class LoopState(ScriptState):
             "counters": [(key, asdict(each)) for key, each in self._observed.counters.items()],
             "reassigned": sorted(self._observed.reassigned),
             "results": self._observed.results_state(self._registered.objects),
+            "numbers": self._numbers.state_dict(),
         }
 
     def load_state_dict(self, state: State) -> None:
@@ -209,6 +220,7 @@ class LoopState(ScriptState):
         self.has_missed_steps, self._pending = True, None
         self._epoch_values |= state.get("epoch_values", {})
         self._num_edits = Counter(state.get("edits", ()))
+        self._numbers.load_state_dict(state.get("numbers", {}))
         has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
         sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
         has_state = has_counters or sets_rate or state["registered"] or state.get("results")
@@ -263,6 +275,7 @@ class LoopState(ScriptState):
         variables, counters = ScriptVariables(self._frame), _counters_of(state)
         self._step, self._has_reached_step = state["step"], True
         is_repeated = state["position"] == IN_REPEATED_STEP
+        self._report_numbers(variables, state)
         self.num_agreed[self._step["epoch"] + 1] = self._step["agreed"][not is_repeated]
         for key in self._observed.load_counters(variables, counters):
             is_checked_later = is_repeated and counters[key].is_loop_index and variables.get(key)
@@ -284,14 +297,28 @@ class LoopState(ScriptState):
         if state["position"] == IN_REPEATED_STEP:
             self._observed.rewind_first_step(variables)
             self._check_indices(state, variables)
+            self._numbers.load_state_dict(state.get("numbers", {}))
+            self._report_numbers(variables, state)
         if state["position"] == ENDED:  # only what is changed in place is newer than the last step
             results = [each for each in results if each[0] not in state["reassigned"]]
         else:
             self._write_settings(state["settings"])
         self._registered.load_state_dict(state["registered"])
+        for name in state["registered"].keys() - self._registered.objects.keys():
+            self._warn(UNREGISTERED_WARNING.format(name=name))
         self.num_agreed = Counter(state["agreed"])
         for key in self._observed.load_results(variables, results):
             self._warn_of(key)
+
+    def _report_numbers(self, variables: ScriptVariables, state: State | None = None) -> None:
+        """Name the changed numbers that loading this state does not restore."""
+        restored = set[Key]()
+        if state is not None:
+            registered = set(map(id, self._registered.objects.values()))
+            restored |= {key for key, value in variables.search() if id(value) in registered}
+            restored |= {key for key, *_ in (*state["counters"], *state["results"])}
+        if keys := self._numbers.unrestored(variables, restored):
+            self._warn(unrestored_warning(keys, REGISTER_REMEDY))
 
     def _warn_of(self, key: Key) -> None:
         self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))

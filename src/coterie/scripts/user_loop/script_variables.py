@@ -22,6 +22,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coterie.scripts.user_loop.carried_variables import is_carried
+
 MAX_DEPTH = 2  # as in `self.ema.shadow`
 MAX_ENTRIES = 200  # a larger dict holds data
 _PACKAGE_FOLDER = Path(__file__).parents[2]
@@ -77,6 +79,14 @@ class ScriptVariables:
         """Yield every variable's key and value."""
         for scope, (owner, _) in self.scopes.items():
             yield from _walk((scope,), owner)
+
+    def is_carried(self, key: Key) -> bool:
+        """Return whether a later turn of a running loop may use a variable's present value."""
+        owner, frame = self.scopes.get(key[0], ({}, None))
+        if frame is None:
+            return True
+        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor)
+        return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
 
 
 def _walk(key: Key, owner: Mapping[str, Any]) -> Iterator[tuple[Key, Any]]:

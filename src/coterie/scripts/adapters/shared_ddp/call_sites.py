@@ -2,7 +2,8 @@
 
 An agent's samples are not those of one rank. A total over samples can be added up all the same,
 but a mean stands for the mean of every rank. The number does not show which of the two it is. The
-script does, because it divides a sum of means by the world size.
+script does, because it divides a sum of means by the world size. Names suggest which divisor that
+is, and `divisors.py` checks them against the values.
 """
 
 from __future__ import annotations
@@ -12,8 +13,11 @@ import functools
 import linecache
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from types import FrameType
+from typing import Any
 
 Place = tuple[str, int]  # a file and a line
 Stack = tuple[Place, ...]  # from the innermost call outwards
@@ -21,6 +25,19 @@ _WORLD_SIZE = re.compile(r"world|nproc|\b(n|num)_?(gpu|rank|proc|replica|task|de
 _Node = ast.stmt | ast.expr
 _WHOLE = None  # in place of an element's index
 _Holders = dict[str, frozenset[int | None]]  # the elements that each variable is computed from
+_LIBRARY_NAMES = {"torch", "dist", "np"}
+_SHADOWING = ast.Load()  # the context of such a name where it is a variable of the script
+
+
+@dataclass(frozen=True)
+class Divisor:
+    """An expression by which a script divides a reduced tensor, and what its text suggests."""
+
+    depth: int  # of its frame in the stack
+    node: ast.expr
+    is_world_size: bool
+    is_rank_size: bool  # whether it is the length of one rank's sampler
+    is_alias: bool  # whether the file assigns the world size to a variable of this name
 
 
 @dataclass(frozen=True)
@@ -28,10 +45,15 @@ class Usage:
     """What a script does with the tensor of one all-reduce."""
 
     averaged: frozenset[int | None]  # the elements that it divides by the world size
-    is_per_rank_total: bool  # whether it divides by the length of one rank's sampler
     divides_loss: bool
     is_ambiguous: bool  # whether one call reduces both means and totals in turn
     sources: frozenset[tuple[Place, str]]  # the variables that it comes from, with their function
+    divisors: tuple[Divisor, ...]
+
+    @property
+    def is_per_rank_total(self) -> bool:
+        """Whether the script divides by the length of one rank's sampler."""
+        return any(each.is_rank_size for each in self.divisors)
 
     def is_averaged(self, index: int) -> bool:
         """Return whether the script divides this element by the world size."""
@@ -43,12 +65,15 @@ class Usage:
 
 
 @functools.cache
-def usage_at(stack: Stack) -> Usage:
-    """Follow the tensor of an all-reduce through its function, and the callers that pass it."""
-    averaged, sources, is_per_rank = set[int | None](), set[tuple[Place, str]](), False
+def usage_at(stack: Stack, loops: frozenset[Place] = frozenset()) -> Usage:
+    """Follow the tensor of an all-reduce through its function, and the callers that pass it.
+
+    `loops` holds the lines that have iterated over a DataLoader.
+    """
+    averaged, sources, divisors = set[int | None](), set[tuple[Place, str]](), list[Divisor]()
     is_ambiguous = False
     is_passed, divides_loss, returned = True, False, list[frozenset[int | None]]()
-    for file, line in stack:
+    for depth, (file, line) in enumerate(stack):
         function, statement = locate((file, line))
         if statement is None or not (is_passed or any(returned)):
             break
@@ -67,15 +92,20 @@ def usage_at(stack: Stack) -> Usage:
             if node.lineno <= line and _variables(dividend) & origins:
                 elements = elements or frozenset({_WHOLE})
             averaged |= elements if _is_world_size(divisor, file) else set()
-            is_per_rank |= bool(elements) and _counts_rank_samples(divisor, file)
+            divisors += [_read_divisor(depth, divisor, file)] if elements else []
         divides_loss |= _divides_loss([each for each in nodes if each.lineno > line], holders)
         is_ambiguous |= is_listed and _divides_only_some(
             nodes, holders.keys() & origins - given, file
         )
         sources |= {((file, getattr(function, "lineno", 0)), name) for name in origins}
-        is_passed = _is_helper(function, nodes, origins)
+        is_passed = _is_helper(function, origins, {at for name, at in loops if name == file})
         returned = _returned(nodes, holders)
-    return Usage(frozenset(averaged), is_per_rank, divides_loss, is_ambiguous, frozenset(sources))
+    return Usage(frozenset(averaged), divides_loss, is_ambiguous, frozenset(sources), (*divisors,))
+
+
+def _read_divisor(depth: int, node: ast.expr, file: str) -> Divisor:
+    is_world_size, is_rank_size = _is_world_size(node, file), _counts_rank_samples(node, file)
+    return Divisor(depth, node, is_world_size, is_rank_size, _is_alias(node, file))
 
 
 @functools.cache
@@ -96,7 +126,42 @@ def _written(loop: Stack) -> frozenset[tuple[Place, str]]:
 
 @functools.cache
 def parse_file(file: str) -> ast.Module:
-    return ast.parse("".join(linecache.getlines(file)))
+    tree = ast.parse("".join(linecache.getlines(file)))
+    for scope in (tree, *(each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef))):
+        names = [each for each in _own_nodes(scope) if isinstance(each, ast.Name)]
+        own = {each.id for each in names if isinstance(each.ctx, ast.Store)}
+        if isinstance(scope, ast.FunctionDef):
+            own |= {each.arg for each in scope.args.args}
+        for name in names:
+            if name.id in own & _LIBRARY_NAMES:
+                name.ctx = _SHADOWING
+    return tree
+
+
+def value_of(node: ast.expr, frame: FrameType) -> Any:
+    """Return the value of a constant, or of a variable, attribute or entry, or else None."""
+    match node:
+        case ast.Constant(value):
+            return value
+        case ast.Name(name):
+            return frame.f_locals.get(name, frame.f_globals.get(name))
+        case ast.Attribute(owner, name):
+            with suppress(Exception):  # a property may not be ready yet
+                return getattr(value_of(owner, frame), name)
+        case ast.Subscript(owner, ast.Constant(key)):
+            found = value_of(owner, frame)
+            return found.get(key) if isinstance(found, Mapping) else None
+    return None
+
+
+def variables_in(node: ast.AST) -> Iterator[ast.expr]:
+    """Yield the variables, attributes and entries whose values an expression uses."""
+    if isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
+        yield node
+        return
+    for child in ast.iter_child_nodes(node):
+        if not (isinstance(node, ast.Call) and child is node.func):
+            yield from variables_in(child)
 
 
 def locate(place: Place) -> tuple[ast.AST, ast.stmt | None]:
@@ -119,7 +184,9 @@ def _own_nodes(function: ast.AST) -> Iterator[_Node]:
 def _variables(node: ast.AST) -> set[str]:
     """Return the variables whose values an expression uses, such as `loss` and `self.total`."""
     match node:
-        case ast.Name("torch" | "dist" | "np") | ast.keyword("device" | "dtype" | "op" | "group"):
+        case ast.Name(name, context) if name in _LIBRARY_NAMES and context is not _SHADOWING:
+            return set()
+        case ast.keyword("device" | "dtype" | "op" | "group"):
             return set()
         case ast.Name() | ast.Attribute(ast.Name("self" | "args")):
             return {ast.unparse(node)}
@@ -216,13 +283,13 @@ def _follow_backward(nodes: Sequence[ast.AST], given: set[str]) -> set[str]:
     return origins
 
 
-def _is_helper(function: ast.AST, nodes: Sequence[ast.AST], origins: set[str]) -> bool:
+def _is_helper(function: ast.AST, origins: set[str], loop_lines: set[int]) -> bool:
     """Return whether a function reduces a value of its caller, and does not compute it."""
     if not isinstance(function, ast.FunctionDef) or not function.args.args:
         return False
     is_given = function.args.args[0].arg in {name.partition(".")[0] for name in origins}
-    loops = [each for each in nodes if isinstance(each, ast.For)]
-    return is_given and not any("loader" in ast.unparse(each.iter) for each in loops)
+    lines = range(function.lineno, (function.end_lineno or 0) + 1)
+    return is_given and loop_lines.isdisjoint(lines)
 
 
 def _returned(nodes: Sequence[ast.AST], holders: _Holders) -> list[frozenset[int | None]]:
@@ -282,7 +349,12 @@ def _sampler_aliases(file: str) -> set[str]:
 
 
 def _is_world_size(divisor: ast.expr, file: str) -> bool:
-    return bool(_WORLD_SIZE.search(ast.unparse(divisor)) or _variables(divisor) & _aliases(file))
+    return bool(_WORLD_SIZE.search(ast.unparse(divisor))) or _is_alias(divisor, file)
+
+
+def _is_alias(divisor: ast.expr, file: str) -> bool:
+    names = _variables(divisor) | set(map(ast.unparse, variables_in(divisor)))
+    return bool(names & _aliases(file))
 
 
 @functools.cache

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from coterie.errors import JobError
 from coterie.machine.torch_internals import saved_by
 from coterie.scripts.adapters.patching import announce_batch_size
-from coterie.scripts.adapters.shared_ddp.accumulation import find_accumulation
+from coterie.scripts.adapters.shared_ddp.accumulation import Accumulation, find_accumulation
 from coterie.scripts.adapters.shared_ddp.batches import AllRanksSampler
 from coterie.scripts.adapters.shared_ddp.call_sites import locate
 from coterie.scripts.adapters.shared_ddp.metrics import RankMetrics, script_stack
@@ -43,7 +43,7 @@ from coterie.scripts.user_loop.summed_loss import (
 ACCUMULATION_ERROR = (
     "Coterie expects the loop at {place} to call optimizer.step() after every {num} of its "
     "batches, and after the last batch of an epoch. To accumulate K batches, step under "
-    "`if (i + 1) % K == 0 or i + 1 == len(loader):`."
+    "`if (i + 1) % K == 0 or i + 1 == len(loader):`.{reading}"
 )
 UNKNOWN_EPOCH_ERROR = (
     "The script starts with other weights than it had at the start of the run, and Coterie cannot "
@@ -126,9 +126,11 @@ class DdpLoop:
         self.sets_epoch = self.has_loaded_weights = False
         self._shared: SharedLoader | None = None
         self._place = ""  # of the training loop
+        self._accumulation = Accumulation()
 
     def iterate(self, loader: DataLoader[Any]) -> Iterator[Any]:
         """Yield this agent's part of each global batch for training, and whole ones otherwise."""
+        self.metrics.sizes.note_sampler(cast(AllRanksSampler, loader.sampler).inner)
         if not self._is_training(loader):
             with self.metrics.evaluating():
                 yield from loader
@@ -168,11 +170,11 @@ class DdpLoop:
 
     def _prepare(self, loader: DataLoader[Any]) -> SharedLoader:
         me, sampler, self._place = self.me, cast(AllRanksSampler, loader.sampler), script_place()
-        accumulation = find_accumulation(list(script_frames()))
+        optimizers = self.optimizers.newest(self.models)
+        self._accumulation = accumulation = find_accumulation(list(script_frames()), optimizers)
         num = accumulation.num_batches
         if len(loader) % num and not accumulation.may_step_early:
-            raise JobError(ACCUMULATION_ERROR.format(place=self._place, num=num))
-        optimizers = self.optimizers.newest(self.models)
+            raise self._accumulation_error()
         twins = [twin_of(optimizer) for optimizer in optimizers]
         model = self.models[0] if len(self.models) == 1 else nn.ModuleList(self.models)
         me.keeps_device = True
@@ -219,7 +221,8 @@ class DdpLoop:
             raise self._accumulation_error()
 
     def _accumulation_error(self) -> JobError:
-        return JobError(ACCUMULATION_ERROR.format(place=self._place, num=self.me.loop.accumulate))
+        num, reading = self._accumulation.num_batches, self._accumulation.reading
+        return JobError(ACCUMULATION_ERROR.format(place=self._place, num=num, reading=reading))
 
 
 def _absolute_sum(parameter: nn.Parameter) -> float:

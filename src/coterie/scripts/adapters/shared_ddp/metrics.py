@@ -14,14 +14,15 @@ from typing import Any, TypeVar
 
 from coterie.errors import JobError
 from coterie.scripts.adapters.shared_ddp.call_sites import Stack, Usage, usage_at
+from coterie.scripts.adapters.shared_ddp.divisors import RankSizes, divisor_names
 from coterie.scripts.adapters.unsupported import refuse, script_frames, script_place
 from coterie.scripts.user_loop.group_agent import GroupAgent
 
 T = TypeVar("T")
 Values = Sequence[float]
 TOTAL_NOTICE = (
-    "The script does not divide the values that it reduces at {place} by the world size, so "
-    "Coterie treats them as totals over samples. If they are means, use ReduceOp.AVG."
+    "The script does not divide the values that it reduces at {place} by the world size{others}, "
+    "so Coterie treats them as totals over samples. If they are means, use ReduceOp.AVG."
 )
 AMBIGUOUS_ERROR = (
     "The loop at {place} reduces both means and totals, which Coterie cannot tell apart. Call "
@@ -66,6 +67,8 @@ class RankMetrics:
         self._group = (0, 0)  # the version of the group, and the round after which it was formed
         self._num_calls = Counter[str]()  # since the latest batch
         self._noticed: set[str] = set()
+        self._checked: set[Stack] = set()
+        self.sizes = RankSizes(num_ranks)
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -114,7 +117,8 @@ class RankMetrics:
 
     def reduce(self, values: Values, operation: str) -> Values:
         """Return the "sum", "avg", "min" or "max" of these values over the ranks."""
-        usage = usage_at(script_stack())
+        stack, loops = script_stack(), (self._training_loop, *self._evaluation_loops)
+        usage = usage_at(stack, frozenset(place for loop in loops for place in loop))
         is_in_model = any(frame.f_code.co_name == "forward" for frame in script_frames())
         if self.has_just_trained and (usage.divides_loss or is_in_model):
             refuse("collective", "all_reduce")
@@ -125,7 +129,12 @@ class RankMetrics:
         kinds = [_kind_of(usage, at, operation) for at in range(len(values))]
         if {*kinds} == {"total"} and (place := script_place()) not in self._noticed:
             self._noticed.add(place)
-            self._me.print(TOTAL_NOTICE.format(place=place))
+            others = f" but by {names}" if (names := divisor_names(usage)) else ""
+            self._me.print(TOTAL_NOTICE.format(place=place, others=others))
+        if stack not in self._checked and operation in ("sum", "avg"):
+            self._checked.add(stack)
+            for text in self.sizes.doubts(usage, operation, [*script_frames()], script_place()):
+                self._me.warn(text)
         combined = self._over_all_samples(values, kinds, usage)
         if not (self._is_training and self.has_just_trained):
             combined = self.agree(combined)  # which a returning script finds in the run's log

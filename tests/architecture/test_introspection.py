@@ -1,0 +1,91 @@
+"""No further module reads source text, bytecode, frames or the garbage collector's objects.
+
+What a user's code means is measured, or declared by the user. The lists below should only shrink.
+"""
+
+import ast
+
+import pytest
+
+from tests.architecture.test_architecture import MODULES, dotted, imports, nodes, tree
+
+# A name with a dot is a module's function. Other names are modules or attributes.
+SIGNS = {
+    "source": {"ast", "linecache", "tokenize", "inspect.getsource", "inspect.getsourcelines"},
+    "bytecode": {"dis", "co_names", "co_varnames", "co_consts", "co_code"},
+    "frames": {
+        *("inspect.currentframe", "inspect.stack", "inspect.trace", "inspect.getouterframes"),
+        *("sys._getframe", "sys._current_frames", "sys.settrace", "sys.setprofile"),
+        *("traceback.walk_stack", "traceback.extract_stack"),
+        *("f_back", "f_code", "f_globals", "f_locals", "gi_frame", "tb_frame"),
+    },
+    "objects": {"gc.get_objects", "gc.get_referrers", "gc.get_referents"},
+}
+USERS = {
+    "source": {
+        "config.installed",
+        "config.named_code",
+        "config.template",
+        "config.user_code",
+        "coordinator.files.models",
+        "launch.preload",
+        "llm.chat_forms",
+        "scripts.adapters.accelerate_loop",
+        "scripts.adapters.script_sources",
+        "scripts.adapters.shared_ddp.accumulation",
+        "scripts.adapters.shared_ddp.call_sites",
+        "scripts.adapters.shared_ddp.divisors",
+        "scripts.adapters.shared_ddp.loop",
+        "sync.parser",
+    },
+    "bytecode": {
+        "scripts.adapters.lightning_strategy",
+        "scripts.ranks.restore.loops",
+        "scripts.user_loop.carried_variables",
+        "scripts.user_loop.script_variables",
+        "training.optimizer_state",
+        "training.state_guard",
+    },
+    "frames": {
+        "scripts.adapters.accelerate_loop",
+        "scripts.adapters.launcher",
+        "scripts.adapters.shared_ddp.accumulation",
+        "scripts.adapters.shared_ddp.call_sites",
+        "scripts.adapters.shared_ddp.metrics",
+        "scripts.adapters.shared_ddp.patches",
+        "scripts.adapters.unsupported",
+        "scripts.ranks.restore.attendant",
+        "scripts.ranks.restore.capture",
+        "scripts.ranks.restore.loops",
+        "scripts.ranks.restore.observe",
+        "scripts.ranks.restore.position",
+        "scripts.ranks.restore.quiet",
+        "scripts.ranks.restore.script_state",
+        "scripts.user_loop.main_module",
+        "scripts.user_loop.script_state",
+        "scripts.user_loop.script_variables",
+        "tracebacks",
+        "training.record_gradients",
+    },
+    "objects": {
+        "machine.open_files",
+        "scripts.ranks.restore.loops",
+        "scripts.user_loop.schedules",
+    },
+}
+
+
+def signs(module):
+    found = set(imports(tree(module)))
+    for node in nodes(tree(module)):
+        if isinstance(node, ast.Attribute):
+            found.add(f"{node.value.id}.{node.attr}" if isinstance(node.value, ast.Name) else "")
+            found.add(node.attr if "_" in node.attr else "")
+    return found
+
+
+@pytest.mark.parametrize("kind", SIGNS)
+def test_only_the_listed_modules_inspect_code(kind):
+    found = {dotted(m).removeprefix("coterie.") for m in MODULES if signs(m) & SIGNS[kind]}
+    assert found - USERS[kind] == set(), "Measure what the code does, or let the user declare it."
+    assert USERS[kind] - found == set(), "Remove these modules from the list."

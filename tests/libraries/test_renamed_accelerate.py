@@ -1,0 +1,77 @@
+"""How an Accelerate loop spells a look at a batch, or names a number, decides nothing silently."""
+
+import json
+
+import pytest
+
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.messages import DataWarning, SendState, StateChunk
+from tests.scripts.user_loop.test_script import MEMBERSHIP, STOP, Orders, block, offer_epoch, run
+
+pytest.importorskip("accelerate", reason="make test-libraries installs it")
+
+SCRIPT = """import json, pathlib, torch
+from accelerate import Accelerator
+torch.manual_seed(0)
+accelerator, model = Accelerator(cpu=True), torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+data = torch.utils.data.DataLoader(torch.arange(8.0)[:, None], 4)
+model, optimizer, {loader} = accelerator.prepare(model, optimizer, data)
+{peek}
+step, {highest} = 0, -99.0
+for epoch in range(3):
+    for x in {loader}:
+        loss = model(x).mean()
+        accelerator.backward(loss)
+        optimizer.step(); optimizer.zero_grad()
+        step += 1
+    {highest} = max({highest}, model.bias.item())
+pathlib.Path(__file__).with_suffix(".json").write_text(json.dumps(model.weight.item()))
+"""
+
+
+def epochs(first, stop):
+    return [
+        order for at in range(first, stop) for order in (offer_epoch(at), block(2 * at + 1, at))
+    ]
+
+
+@pytest.fixture
+def outcome(tmp_path, monkeypatch):
+    """Runs the script, and returns its weight, its warnings and its checkpoint."""
+    monkeypatch.setattr(GroupAgent, "agree_on", lambda self, key, value: value)
+
+    def run_with(*orders, files=None, **parts):
+        orders, assembler = Orders(MEMBERSHIP, *orders, STOP), FileAssembler()
+        text = SCRIPT.format(**{"loader": "loader", "peek": "", "highest": "best"} | parts)
+        (tmp_path / "train.json").unlink(missing_ok=True)
+        run(tmp_path, text, orders, files=files or {}, num_agents=2, loss_reduction="mean")
+        for each in orders.sent:
+            if isinstance(each, StateChunk):
+                assembler.add(each)
+        warnings = [each.text for each in orders.sent if isinstance(each, DataWarning)]
+        return json.loads((tmp_path / "train.json").read_text()), warnings, assembler.files
+
+    return run_with
+
+
+@pytest.mark.parametrize("name", ["loader", "rows"])
+def test_a_look_at_a_batch_changes_nothing(outcome, name):
+    weight, warnings, _ = outcome(*epochs(0, 3), loader=name, peek=f"x = next(iter({name}))")
+    assert (weight, warnings) == (outcome(*epochs(0, 3))[0], [])
+
+
+def test_a_look_through_a_variable_is_named(outcome):
+    weight, [warning], _ = outcome(*epochs(0, 3), peek="batches = iter(loader)\nx = next(batches)")
+    assert weight == outcome(*epochs(0, 3))[0]
+    assert "train.py:9 (`x = next(batches)`)" in warning
+
+
+@pytest.mark.parametrize("name", ["best_bias", "max_bias"])
+def test_a_number_that_a_resume_has_changed_is_named(outcome, name):
+    save = SendState(group_version=1, ticket=4, includes_model=True)
+    *_, files = outcome(*epochs(0, 2), save, highest=name)
+    weight, [warning], _ = outcome(*epochs(2, 3), files=files, highest=name)
+    assert weight == pytest.approx(outcome(*epochs(0, 3))[0])
+    assert f"a resume: `{name}`." in warning
