@@ -14,9 +14,11 @@ from pathlib import Path
 import torch
 
 from coterie.errors import CheckpointError
+from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.restore import catch_up, saving
 from coterie.scripts.ranks.restore.follow import following_training
+from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
 from tests.support.unchanged_runs import SCRIPTS
 
@@ -121,6 +123,8 @@ class Attempt:
             origin |= {"kept_folder": self.kept, "restore_from": self.restore_from}
         settings = SnapshotSettings(self.folder, self.every_s, self.until or {}, **origin)
         following = following_training(link, settings)
+        if self.is_followed:
+            WriteWatcher(WrittenFiles(self.cwd, self.cwd / ".coterie")).install()
         try:
             with following if self.is_followed else contextlib.nullcontext():
                 runpy.run_path(str(self.script), run_name="__main__")

@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -28,6 +29,7 @@ from coterie.machine.open_files import flush_open_files
 from coterie.runs.folder.written_files import Record, WrittenFiles, new_record, stamp_of
 
 MAX_FILES = 10_000  # in one folder and its subfolders
+MAX_LOGS = 100
 POLL_S = 0.5
 CHANGED = "the script has changed a file that the run did not create"
 OUTSIDE = "a symbolic link leads out of the project folder"
@@ -57,6 +59,11 @@ def unwatched() -> Iterator[None]:
         yield
     finally:
         _thread.is_ignored = was_ignored
+
+
+def current_watcher() -> WriteWatcher | None:
+    """Return the watcher of this process, if it has one."""
+    return _watchers[-1] if _watchers else None
 
 
 def is_unwatched() -> bool:
@@ -96,11 +103,13 @@ class WriteWatcher:
         is_main: Callable[[], bool] = lambda: True,
         before_access: Callable[[], None] | None = None,
     ) -> None:
-        self._files, self._is_main, self._before_access = files, is_main, before_access
+        self.files, self._is_main, self._before_access = files, is_main, before_access
         self._prefix = os.path.join(files.project, "")
         self._writes: list[_Write] = []
         self._created: dict[str, None] = {}  # the newest absolute paths, also outside the project
         self._counts, self._crowded = Counter[Path](), set[Path]()
+        self._logs: dict[str, None] = {}  # the names of the newest files that were appended to
+        self._open_logs = weakref.WeakKeyDictionary[Any, str]()
         self._poller: threading.Thread | None = None
         self._handlers: dict[str, Callable[..., object]] = {
             "open": self._on_open,
@@ -136,6 +145,19 @@ class WriteWatcher:
         with unwatched(), suppress(OSError):
             for write in writes:
                 self._record_end(write, is_finished=True)
+
+    def add_log(self, name: str) -> None:
+        """Count a file as a log, even while it is closed."""
+        self._logs = dict.fromkeys([*self._logs, name][-MAX_LOGS:])
+
+    def flush_logs(self) -> list[str]:
+        """Flush and name the text files that are being written, and all files with appends."""
+        names = dict(self._logs)
+        for file, name in list(self._open_logs.items()):
+            with suppress(OSError, ValueError):  # It is closed.
+                file.flush()
+                names[name] = None
+        return list(names)
 
     @contextmanager
     def writing(self, path: object) -> Iterator[None]:
@@ -180,6 +202,11 @@ class WriteWatcher:
             _thread.opened, _thread.has_opener = outer
         if writes:
             self._end_on_close(opened, writes)
+            mode, name = str(args[0] if args else options.get("mode")), writes[-1].record.name
+            if "a" in mode:
+                self.add_log(name)
+            if "a" in mode or mode in ("w", "wt"):
+                self._open_logs[opened] = name
         return opened
 
     def _end_on_close(self, file: Any, writes: list[_Write]) -> None:
@@ -214,7 +241,7 @@ class WriteWatcher:
                 _thread.opened.append(write)
 
     def _on_touch(self, path: object, *_: object) -> None:
-        record = self._files.own(self._name(os.path.realpath(_absolute(path))))
+        record = self.files.own(self._name(os.path.realpath(_absolute(path))))
         if record and record.state != "open" and self._begin(path, truncates=False):
             self._start_polling()
 
@@ -228,7 +255,7 @@ class WriteWatcher:
         if not given or (os.path.exists(path) and not os.path.isfile(path)):
             return None
         stamp, name = stamp_of(path), self._name(path)
-        own = self._files.own(name) if name else None
+        own = self.files.own(name) if name else None
         if is_own := bool(truncates or own or path in self._created or stamp[:1] in ("", "0")):
             self._note_created(path)
         if not name:
@@ -245,7 +272,7 @@ class WriteWatcher:
             record.state == "open" and record.was_finished
         )
         record = replace(record, state="open", pid=os.getpid(), was_finished=was_finished)
-        self._files.records.put(record)
+        self.files.records.put(record)
         write = _Write(record, truncates, sys.exception(), time.monotonic(), os.getpid())
         self._writes.append(write)
         return write
@@ -259,9 +286,9 @@ class WriteWatcher:
 
     def _record_end(self, write: _Write, is_finished: bool) -> None:
         is_new = write.is_new and write.is_followed and is_finished
-        closed = self._files.close(write.record, is_finished, is_new)
+        closed = self.files.close(write.record, is_finished, is_new)
         if closed and closed.version != write.record.version and not self._is_main():
-            self._files.records.put(replace(closed, written_ns=0))
+            self.files.records.put(replace(closed, written_ns=0))
 
     def _start_polling(self) -> None:
         def poll() -> None:
@@ -279,7 +306,7 @@ class WriteWatcher:
         with unwatched(), suppress(psutil.Error, OSError):
             paths = {Path(each.path) for each in psutil.Process().open_files()} if writes else ()
             for write in writes:
-                if self._files.project / write.record.name not in paths:
+                if self.files.project / write.record.name not in paths:
                     self._end(write)
 
     # -- changes of names -------------------------------------------------------------------------
@@ -297,7 +324,7 @@ class WriteWatcher:
 
     def _copy_record(self, source: str, target: str, keeps_source: bool) -> None:
         old_name, name = self._name(source), self._name(target)
-        record = self._files.own(old_name) if old_name else None
+        record = self.files.own(old_name) if old_name else None
         if record is None and source in self._created:
             record = new_record(name, "finished", stamp_of(source))
         if record is not None:
@@ -307,7 +334,7 @@ class WriteWatcher:
         if name and record and self._has_room(name):
             moved = new_record(name, record.state, record.stamp, record.target)
             moved = replace(moved, written_ns=self._now_ns(), origin=record.origin, pid=record.pid)
-            self._files.records.put(moved)
+            self.files.records.put(moved)
             for write in () if keeps_source else self._writes:
                 if write.record.name == old_name:
                     write.record = moved
@@ -319,7 +346,7 @@ class WriteWatcher:
         target = self._name(_entry(os.path.join(os.path.dirname(link), os.fsdecode(src))))
         name = self._name(link)
         if name and target and not os.path.lexists(link) and self._is_main():
-            self._files.records.put(new_record(name, "link", target=target))
+            self.files.records.put(new_record(name, "link", target=target))
 
     def _on_remove(self, path: object, dir_fd: int | None = None) -> None:
         if entry := _entry(path, dir_fd):
@@ -331,18 +358,18 @@ class WriteWatcher:
         for each in _files_at(path):
             self._created.pop(each, None)
             if name := self._name(each):
-                self._files.records.drop(name)
+                self.files.records.drop(name)
                 self._counts.subtract(Path(name).parents)
         is_folder = os.path.isdir(path) and not os.path.islink(path)
         if is_folder and target is not None and (name := self._name(path)) and self._is_main():
-            self._files.records.put(new_record(f"{name}/", "moved", target=target))
+            self.files.records.put(new_record(f"{name}/", "moved", target=target))
 
     # -- which files count ------------------------------------------------------------------------
 
     def _name(self, path: str) -> str:
         """Return the name of a path in the project folder, or "" if it is not watched."""
         name = path[len(self._prefix) :].replace(os.sep, "/")
-        return name if path.startswith(self._prefix) and self._files.is_watched(name) else ""
+        return name if path.startswith(self._prefix) and self.files.is_watched(name) else ""
 
     def _now_ns(self) -> int:
         return time.time_ns() if self._is_main() else 0
@@ -354,13 +381,13 @@ class WriteWatcher:
                 del self._created[next(iter(self._created))]
 
     def _withhold(self, name: str, reason: str, stamp: str = "") -> None:
-        if (record := self._files.records.get(name)) is None or record.state != "withheld":
-            self._files.records.put(Record(name, "withheld", stamp, reason=reason))
+        if (record := self.files.records.get(name)) is None or record.state != "withheld":
+            self.files.records.put(Record(name, "withheld", stamp, reason=reason))
 
     def _has_room(self, name: str) -> bool:
         """Count a new file. A crowded folder, such as a dataset, leaves room for the others."""
         parents = Path(name).parents
-        if self._files.records.get(name) is not None:
+        if self.files.records.get(name) is not None:
             return True
         if not self._crowded.isdisjoint(parents):
             return False

@@ -206,3 +206,26 @@ def test_a_rank_that_died_in_its_set_up_gets_its_deleted_files_back(restart, sto
     assert not (run.cwd / "out/best.pt").exists()
     assert settle_kept_files(run.kept.parent, run.cwd) == []
     assert_unchanged(run, stopped)
+
+
+def test_repeated_steps_add_their_lines_to_a_log_once(tmp_path):
+    loop = """
+table = open(f"table-{rank}.txt", "w")
+for epoch in range(3):
+    for index, batch in enumerate(loader):
+        train(batch)
+        print(epoch, index, file=table)
+        with open(f"log-{rank}.txt", "a") as log:
+            print(epoch, index, file=log)
+        if (epoch, index) == (2, 0) and os.path.exists("../fails"):
+            dist.barrier(), os._exit(9)
+table.close()
+"""
+    path = write_script(tmp_path, loop)
+    plain = Attempt(tmp_path / "plain", path, is_followed=False).succeed()
+    (tmp_path / "fails").touch()
+    first = Attempt(tmp_path / "first", path).run()
+    (tmp_path / "fails").unlink()
+    run = first.resumed(tmp_path / "run").succeed()
+    assert_same_files(run.cwd, plain.cwd)
+    assert settle_kept_files(run.kept.parent, run.cwd) == []

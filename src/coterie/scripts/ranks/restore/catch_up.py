@@ -114,6 +114,8 @@ class CatchUp:
         self._training, self._link, self._quiet = training, link, quiet
         self._position, self._target = Position(**record.position), LoaderPass(**record.source)
         self._saved, self._end = State(record.nodes, part["tensors"]), part["end"]
+        # The steps that follow the snapshot of a finished run are repeated without any output.
+        self.log_ends = {} if self._end else record.log_ends
         self._can_skip: bool = part["can_skip"]
         self.num_steps: int = self._end["num_steps"] if self._end else self._position.num_steps
         self._num_last_fetched: int = self._end["num_fetched"] if self._end else 0

@@ -14,7 +14,7 @@ import stat
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -75,13 +75,18 @@ class EarlierFiles:
         """Whether the script has read a file that `restore_from: coterie` would hide."""
         return any(self._is_result(path, changed_s) for path, changed_s in self._reads.items())
 
-    def begin_training(self, has_resumed: bool) -> None:
+    def newest_reads(self) -> dict[str, float]:
+        """Return the newest earlier files that the script has read, with their Unix times."""
+        return dict(heapq.nlargest(MAX_READS, self._reads.items(), lambda each: each[1]))
+
+    def begin_training(self, reads: Mapping[str, float]) -> None:
         """Let a script train that has not been given Coterie's checkpoint.
 
-        One that has resumed by itself gets back the files that its set-up deleted. It then replaces
-        its checkpoints as it would have without the restart, so only other files are kept.
+        If its ranks have read earlier files, it gets back those that its set-up deleted. It then
+        replaces the files in `reads` as it would have without the restart, so only others are kept.
         """
         self._stop_hiding()
+        self._reads, has_resumed = dict(reads), bool(reads)
         with self._unwatched():
             if has_resumed:
                 self.kept.put_back(self._settings.earlier_since_s, only_missing=True)
@@ -127,7 +132,7 @@ class EarlierFiles:
             raise FileNotFoundError(errno.ENOENT, "hidden by `--restore-from coterie`", file)
         self._reads[path] = changed_s
         if len(self._reads) > 2 * MAX_READS:
-            self._reads = dict(heapq.nlargest(MAX_READS, self._reads.items(), lambda e: e[1]))
+            self._reads = self.newest_reads()
 
     def _save(self, original: Any, /, *args: Any, **options: Any) -> Any:
         self._keep(args[1] if len(args) > 1 else options.get("f"), will_change=True)

@@ -8,6 +8,7 @@ import math
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
@@ -25,6 +26,7 @@ from coterie.scripts.ranks.restore.attendant import MEETING_S, Attendant
 from coterie.scripts.ranks.restore.capture import Capture, is_dense
 from coterie.scripts.ranks.restore.catch_up import CatchUp, Diverged, final_roots, part_for
 from coterie.scripts.ranks.restore.generators import read_generator
+from coterie.scripts.ranks.restore.logs import rewind_logs
 from coterie.scripts.ranks.restore.loops import loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Batches, Training
 from coterie.scripts.ranks.restore.origin import (
@@ -386,6 +388,7 @@ class _Follower:
         restored = files.kept.put_back(catch_up.beginning.unix_time_s)
         peers.share(None)
         files.kept.discard()
+        rewind_logs(catch_up.log_ends, Path(f"{files.kept.folder}-logs"))
         catch_up.begin(restored, is_handed_over=is_own)
         if num_passes is not None:
             self.training.position.leave_out(batches.source, num_passes)
@@ -438,7 +441,7 @@ class _Follower:
                 self._link.warn(OWN_CHECKPOINT_WARNING)
                 self._save_end()
             if self._quiet is None:
-                files.begin_training(has_resumed=bool(files.newest_read()))
+                files.begin_training(files.newest_reads())
                 return
         files.close()
         if self._settings.is_restoring or isinstance(error, _Refused):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import torch.distributed as dist
@@ -38,16 +39,18 @@ class Restart:
         """
         own = Loaded(self.files.newest_read(), outermost_index(), _count_steps(optimizer))
         if is_model_shared:
-            own = Loaded(**{**vars(own), "weights": self._training.weights_digest()})
-        ranks = {0: own}
-        if dist.is_initialized():
-            found = exchange("coterie/loaded", vars(own), PATIENCE_S)
-            ranks = {rank: Loaded(**fields) for rank, fields in found.items()}
-        check_agreement(ranks, self._restore_from)
-        has_resumed = any(each.file for each in ranks.values())
-        self.files.begin_training(has_resumed)
+            own = replace(own, weights=self._training.weights_digest())
+        report = vars(own), self.files.newest_reads()
+        found = (
+            exchange("coterie/loaded", report, PATIENCE_S) if dist.is_initialized() else {0: report}
+        )
+        check_agreement(
+            {rank: Loaded(**each[0]) for rank, each in found.items()}, self._restore_from
+        )
+        reads = {path: at_s for _, paths in found.values() for path, at_s in paths.items()}
+        self.files.begin_training(reads)
         self.is_starting = False
-        if has_resumed:
+        if reads:
             state = own.loop_index, own.optimizer_steps, own.weights or _sample_weights(optimizer)
             self.origin = hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
+from coterie.scripts.ranks.restore.logs import log_ends
 from coterie.scripts.ranks.restore.loops import finished_loops, loop_indices, outermost_index
 from coterie.scripts.ranks.restore.observe import Training
 from coterie.scripts.ranks.restore.peers import Peers
@@ -146,5 +147,6 @@ class Saver:
             nodes=changes.nodes,
             digests=list(changes.tensors),
             outermost_index=outermost_index(),
+            log_ends=log_ends(),
         )
         return vars(record)

@@ -10,7 +10,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +55,7 @@ class RankRecord:
     nodes: dict[str, str]
     digests: list[str]
     outermost_index: int | None = None
+    log_ends: dict[str, list[Any]] = field(default_factory=dict)
 
 
 @dataclass

@@ -1,0 +1,48 @@
+"""Sets a script's logs back to a snapshot, so that repeated steps do not add their lines twice."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from coterie.scripts.ranks.kept_files import KeptFiles
+from coterie.scripts.write_watcher import current_watcher
+
+TAIL_BYTES = 4096  # by which a log is recognised
+
+
+def log_ends() -> dict[str, list[Any]]:
+    """Return the size of each of this rank's logs, and a digest of its last bytes."""
+    ends: dict[str, list[Any]] = {}
+    if (watcher := current_watcher()) is not None:
+        for name in watcher.flush_logs():
+            with suppress(OSError):
+                num_bytes = (path := watcher.files.project / name).stat().st_size
+                ends[name] = [num_bytes, _tail_digest(path, num_bytes)]
+    return ends
+
+
+def rewind_logs(ends: Mapping[str, Sequence[Any]], kept_folder: Path) -> None:
+    """Remove what only this run has added to its logs since a snapshot, and keep a copy of it."""
+    if (watcher := current_watcher()) is None:
+        return
+    kept = KeptFiles(kept_folder, watcher.files.project)
+    kept.begin_training()
+    for name, (num_bytes, digest) in ends.items():
+        with suppress(OSError):
+            if watcher.files.own(name):
+                watcher.add_log(name)
+                is_longer = (path := watcher.files.project / name).stat().st_size > num_bytes
+                if is_longer and _tail_digest(path, num_bytes) == digest:
+                    kept.keep(path, will_change=True)
+                    os.truncate(path, num_bytes)
+
+
+def _tail_digest(path: Path, num_bytes: int) -> str:
+    with path.open("rb") as file:
+        start = file.seek(max(0, num_bytes - TAIL_BYTES))
+        return hashlib.sha256(file.read(num_bytes - start)).hexdigest()[:16]
