@@ -238,6 +238,10 @@ def event_kinds() -> Iterator[str]:
         "(Unix time), `kind`, and the fields of its kind. Readers should ignore kinds and fields "
         "that they do not know. The [glossary](../concepts/glossary.md) explains older field names."
     )
+    yield (
+        "In a [long run](../guides/runs.md#long-runs), older events are merged. A merged event has "
+        "the field `merged`, which counts the events that it stands for, and `seq` then has gaps."
+    )
     source = inspect.getsource(events)
     for heading, kind in re.findall(r'^# -- (.*?) -+$|^class .*kind="(\w+)"', source, re.MULTILINE):
         if heading:

@@ -319,3 +319,16 @@ def test_a_run_that_stopped_has_no_time_left() -> None:
     running = state_of({"kind": "progress", "per_s": 5.0, "eta_s": 12.0})
     assert speed(running)[-1] == "12.0 s left"
     assert "12.0 s left" not in speed(running.after({"kind": "stopped", "reason": "killed"}))
+
+
+def test_times_keep_increasing_after_the_clock_jumps_back() -> None:
+    screen, state = PlainScreen(output := io.StringIO()), ScreenState()
+    for kind, time_s in (
+        *(("run", 5000.0), ("progress", 5010.0), ("warning", 5012.0)),
+        *(("warning", 1400.0), ("progress", 1405.0)),
+    ):
+        screen.show(event := {"kind": kind, "time_s": time_s, "name": "digits", "text": "hot"})
+        state = state.after(event)
+    times = [line.split()[0] for line in output.getvalue().splitlines()]
+    assert times == ["0.0", "10.0", "12.0", "12.0", "17.0"]
+    assert [state.elapsed_text(line.time_s) for line in state.recent_lines] == ["12.0 s"] * 2

@@ -68,7 +68,7 @@ from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
-from coterie.runs.log.audit import audit
+from coterie.runs.log.audit import UNAUDITED_KINDS, audit
 from coterie.runs.log.event_log import StoredEvents
 from coterie.runs.log.event_text import Event, printable
 from coterie.runs.log.process_logs import trim_logs
@@ -86,6 +86,7 @@ MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or b
 HEARTBEAT_S = 2.0
 MAX_FILE_NOTES = 10  # in the summary
 SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
+UNREPLAYED_KINDS = frozenset({"pace", "said", "work"})  # the frequent ones
 
 
 class CoordinatorProcess:
@@ -427,7 +428,7 @@ class CoordinatorProcess:
             save_graph(self._run_folder)
         if not isinstance(self.coordinator, Coordinator):
             return self.coordinator.run.summary()
-        stored = StoredEvents(self._run_folder / EVENTS_FILE)
+        stored = StoredEvents(self._run_folder / EVENTS_FILE, UNAUDITED_KINDS)
         counts = audit(chain(stored, self._recorder.unwritten_events()))
         results = summary(self.coordinator.run)
         results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
@@ -538,7 +539,8 @@ def main(
         start_checkpoint, skipped_warning = (
             checkpoint.load_resumable(Path(resume)) if has_checkpoint else (None, "")
         )
-        past_events = StoredEvents(Path(run_folder) / EVENTS_FILE) if restart_mode else ()
+        log = Path(run_folder) / EVENTS_FILE
+        past_events = StoredEvents(log, UNREPLAYED_KINDS) if restart_mode else ()
         process = CoordinatorProcess(
             Path(run_folder),
             int(launcher_pid),

@@ -59,9 +59,9 @@ def supervise_run(
     coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split)
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
         while True:
-            for event in follow(events_file, until=lambda: coordinator.popen.poll() is not None):
-                if event["seq"] < num_seen:
-                    continue
+            for event in follow(
+                events_file, lambda: coordinator.popen.poll() is not None, first_seq=num_seen
+            ):
                 num_seen = event["seq"] + 1
                 show(event)
                 has_decided |= event["kind"] in ("decision", "homes", "progress")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
 from coterie.leases import count_positions
+from coterie.runs.log.committed import CommittedRounds
 from coterie.runs.log.event_text import Event, format_duration, format_number, mapping_of, number_of
 
 RETURN = "return"
@@ -28,24 +28,23 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     """
     report: dict[str, float] = {}
     usage: list[Event] = []
-    steps_by_round: Counter[float] = Counter()
+    committed: list[CommittedRounds] = []
     wanted, num_steps, epoch_size, seconds, last_s = None, 0, 0, 0.0, None
     for event in events:
         if (time_s := number_of(event, "time_s")) is not None:
             if last_s is not None and event["kind"] != "run":  # Skip the break before a resume.
-                seconds += time_s - last_s
+                seconds += max(0.0, time_s - last_s)
             last_s = time_s
         if (resumed_round := number_of(event, "resumed_round")) is not None:
-            for number in [each for each in steps_by_round if each > resumed_round]:
-                num_steps -= steps_by_round.pop(number)
+            committed = [kept for each in committed if (kept := each.up_to(resumed_round))]
+            num_steps = sum(count_positions(each.spans) for each in committed)
         match event["kind"]:
             case "run":
                 wanted = number_of(mapping_of(event, "until"), RETURN)
             case "committed":
-                spans = [span for lease in event["leases"].values() for span in lease]
-                num_steps += (num_new := count_positions(spans))
-                steps_by_round[event.get("last_round", 0)] += num_new
-                epoch_size = max([epoch_size, *(stop for _, stop in spans)])
+                committed.append(rounds := CommittedRounds.of(event))
+                num_steps += count_positions(rounds.spans)
+                epoch_size = max([epoch_size, *(stop for _, stop in rounds.spans)])
             case "scores":
                 found = number_of(mapping_of(event, "metrics"), RETURN)
                 if found is not None:

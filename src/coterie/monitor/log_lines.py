@@ -17,6 +17,8 @@ from coterie.runs.log import event_log
 from coterie.runs.log.event_text import Event, text_of
 from coterie.runs.log.process_logs import LogLine, LogReader, list_log_names
 
+UNPRINTED_KINDS = frozenset({"block", "books", "committed", "pace", "work"})  # the frequent ones
+
 
 @dataclass(frozen=True)
 class RunTranscript:
@@ -46,7 +48,7 @@ def read_transcript(run_folder: Path, agent_name: str | None = None) -> RunTrans
     formatter = _EventFormatter(agent_name)
     event_lines = [
         line
-        for event in event_log.StoredEvents(run_folder / EVENTS_FILE)
+        for event in event_log.StoredEvents(run_folder / EVENTS_FILE, UNPRINTED_KINDS)
         for line in formatter.lines(event)
     ]
     return RunTranscript(
@@ -95,9 +97,11 @@ class _EventFormatter:
 def _check_agent_name(run_folder: Path, agent_name: str | None) -> None:
     """Raise JobError if the run has no agent of this name."""
     events = event_log.StoredEvents(run_folder / EVENTS_FILE)
+    if agent_name is None:
+        return
     members = {text_of(event, "member") for event in events} - {""}
     known = sorted(members | set(list_log_names(run_folder)))
-    if agent_name is not None and agent_name not in known:
+    if agent_name not in known:
         raise JobError(
             f"{run_folder.name} has no agent named {agent_name!r}. Its agents are: "
             f"{', '.join(known) or 'none yet'}."

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from coterie.errors import StrategyError, format_size
 from coterie.monitor.screen import agents_table, figures_table, render_screen
-from coterie.monitor.screen_state import GONE_STATES, ScreenState
+from coterie.monitor.screen_state import GONE_STATES, MAX_EVENT_ROWS, ScreenState
 from coterie.runs.log.event_log import StoredEvents, follow
 from coterie.runs.log.event_text import (
     BLANK,
@@ -32,6 +32,8 @@ from coterie.types import Layout
 
 DECAY_FACTOR = 0.9  # The weight that earlier work keeps at each new report.
 MAX_PROGRESS_MARKS = 20  # Rounds are counted over this many events, or about ten seconds.
+# The view depends only on the last events of these kinds.
+PASSING_KINDS = frozenset({"block", "checkpoint", "committed", "epoch", "pace", "said"})
 START_EVENTS, END_EVENT = frozenset({"run", "coordinator"}), "stopped"
 
 
@@ -228,7 +230,7 @@ def work_table(view: RunView) -> Table:
 def read_run_view(path: Path) -> RunView:
     """Return the view after all events of a log."""
     view = RunView()
-    for event in StoredEvents(path):
+    for event in StoredEvents(path, PASSING_KINDS, keep_last=MAX_EVENT_ROWS):
         view = view.after(event)
     return view
 
@@ -241,6 +243,9 @@ class LiveRunView:
 
     def watch(self, console: Console) -> None:
         """Draw until the run ends or Ctrl-C is pressed, and leave the last view on the terminal."""
+        self._view = read_run_view(self._path) if self._path.exists() else RunView()
+        latest = self._view.screen_state.latest_events.values()
+        next_seq = max((event["seq"] + 1 for event in latest), default=0)
         with Live(console=console, get_renderable=lambda: render_run(self._view, console.width)):
-            for event in follow(self._path, until=lambda: self._view.is_over):
+            for event in follow(self._path, lambda: self._view.is_over, first_seq=next_seq):
                 self._view = self._view.after(event)

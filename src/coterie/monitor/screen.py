@@ -338,9 +338,12 @@ class PlainScreen:
     def show(self, event: Event) -> None:
         self._state = self._state.after(event)
         kind = text_of(event, "kind")
+        if kind == "run":  # The elapsed time starts again.
+            self._first_s, self._next_s = {}, {}
         if kind in DETAIL_KINDS or (kind == "script_progress" and not text_of(event, "text")):
             return
-        is_due = self._take_turn(kind, number_of(event, "time_s") or 0.0)
+        time_s = number_of(event, "time_s") or 0.0
+        is_due = self._take_turn(kind, time_s - (self._state.started_s or 0.0))
         if kind == "checkpoint":
             self._unshown_checkpoint = None if is_due else event
         elif kind in ("stopped", "summary", "error") and self._unshown_checkpoint:

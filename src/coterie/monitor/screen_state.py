@@ -77,24 +77,33 @@ class ScreenState:
     'ready'
     """
 
-    started_s: float | None = None
+    started_s: float | None = None  # If the clock jumps back, this moves with it.
     latest_events: Mapping[str, Event] = field(default_factory=dict)  # The last event of each kind.
     members: Mapping[str, DeviceStatus] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
     recent_lines: tuple[EventLine, ...] = ()
+    latest_s: float = -math.inf  # The time of the last event.
 
     def after(self, event: Event) -> ScreenState:
         """Return the state after another event. A `run` event starts a new state."""
         kind, line = text_of(event, "kind"), describe_event(event)
         before = ScreenState() if kind == "run" else self
+        time_s = number_of(event, "time_s")
+        if time_s is not None and time_s < before.latest_s:
+            before = before._shifted(time_s - before.latest_s)
         new_lines = (line,) if line and line.label in SHOWN_LABELS else ()
         return ScreenState(
-            started_s=number_of(event, "time_s") if before.started_s is None else before.started_s,
+            started_s=time_s if before.started_s is None else before.started_s,
             latest_events={**before.latest_events, kind: event},
             members=_updated_members(before.members, event),
             metrics={**before.metrics, **run_metrics(event)},
             recent_lines=(*before.recent_lines, *new_lines)[-MAX_EVENT_ROWS:],
+            latest_s=before.latest_s if time_s is None else time_s,
         )
+
+    def _shifted(self, jump_s: float) -> ScreenState:
+        lines = tuple(replace(line, time_s=line.time_s + jump_s) for line in self.recent_lines)
+        return replace(self, started_s=(self.started_s or 0.0) + jump_s, recent_lines=lines)
 
     def latest_event(self, kind: str) -> Event:
         """Return the last event of a kind, or an empty mapping if there was none."""
@@ -107,7 +116,7 @@ class ScreenState:
 
     def elapsed_text(self, time_s: float) -> str:
         """Format a timestamp as seconds since the first event."""
-        return f"{time_s - (self.started_s or 0.0):,.1f} s"
+        return f"{max(0.0, time_s - (self.started_s or 0.0)):,.1f} s"
 
 
 def _updated_members(

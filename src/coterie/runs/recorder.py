@@ -40,6 +40,7 @@ from coterie.runs.folder.requests import take_request
 from coterie.runs.limits import INTERRUPTED, PROGRESS_INTERVAL_S
 from coterie.runs.load_code import weights_summary
 from coterie.runs.log import events
+from coterie.runs.log.compaction import FORMAT_VERSION
 from coterie.runs.log.event_log import WARNING_PREFIX, BufferedEventLog
 from coterie.runs.log.event_text import EventCallback
 
@@ -128,7 +129,7 @@ class RunRecorder:
             fields["resumed_from"] = f"step {resumed.step}"
             fields["resumed_round"] = resumed.meta["round"]
         self._is_running = True
-        self.log(events.Run(**fields | event.fields()))
+        self.log(events.Run(**fields | event.fields(), format_version=FORMAT_VERSION))
         for text in filter(None, [warning, *(ignored_settings(self._job) if self._job else ())]):
             self.warn(text)
 

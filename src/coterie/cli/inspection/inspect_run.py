@@ -40,14 +40,16 @@ def explain(
     with command_output(as_json) as write_output:
         from coterie.monitor import agent_report, knowledge_report
         from coterie.planner import explain as decision_report
-        from coterie.runs.log.event_log import StoredEvents
+        from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
 
         folder = find_run(run, runs)
-        events = StoredEvents(folder / EVENTS_FILE)
+        events = list(StoredEvents(folder / EVENTS_FILE, FREQUENT_KINDS))
         decisions = decision_report.explain(events)
         lines = decision_report.describe_decisions(decisions)
         lines += knowledge_report.describe_knowledge(events)
-        learned = agent_report.report_learning(events)
+        learned = agent_report.report_learning(
+            StoredEvents(folder / EVENTS_FILE, skip=("block", "pace", "said"))
+        )
         lines += agent_report.describe_learning(learned)
         transfers = knowledge_report.TransferGraph.of(events)
         report: dict[str, Any] = {"folder": str(folder), "decisions": decisions}
@@ -153,11 +155,13 @@ def audit(
     runs of the first release did not record their samples.
     """
     with command_output(as_json) as write_output:
+        from coterie.runs.log.audit import UNAUDITED_KINDS
         from coterie.runs.log.audit import audit as audit_events
         from coterie.runs.log.event_log import StoredEvents
 
         folder = find_run(run, runs)
-        sample_audit = audit_events(StoredEvents(folder / EVENTS_FILE))
+        events = StoredEvents(folder / EVENTS_FILE, UNAUDITED_KINDS)
+        sample_audit = audit_events(events)
         report = {
             "folder": str(folder),
             "exact": sample_audit.is_exact,
@@ -169,7 +173,7 @@ def audit(
         }
         lines = [finding.summary for finding in sample_audit.epoch_audits]
         lines += [finding.summary for finding in sample_audit.learner_audits]
-        if not lines and any(e["kind"] == "ranks" for e in StoredEvents(folder / EVENTS_FILE)):
+        if not lines and any(e["kind"] == "ranks" for e in events):
             report["exact"] = None
             lines = ["Real ranks draw their own samples, so this run has no record to audit."]
         write_output(report, lines or ["This run has not finished an epoch yet."])

@@ -168,9 +168,9 @@ class BackupProvider:
                 link_or_copy(path, outgoing / name)
         except FileNotFoundError:
             return BackupListing(files={})
-        paths = {name: outgoing / name for name in files} | {
-            EVENTS_FILE: self._folder / EVENTS_FILE
-        }
+        outgoing.mkdir(exist_ok=True)
+        shutil.copyfile(self._folder / EVENTS_FILE, outgoing / EVENTS_FILE)  # It may be compacted.
+        paths = {name: outgoing / name for name in (*files, EVENTS_FILE)}
         self._blocks = BlockServer()
         return BackupListing(files=self._blocks.add(paths), version=version)
 

@@ -34,6 +34,7 @@ FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
 MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that round
 DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
 DIGEST_TIME_SHARE = 0.01  # Checks are rarer if they would take more of the slowest agent's time.
+LEDGER_INTERVAL_S = 300.0  # The log needs its blocks only from a logged ledger on.
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
     *("every", "strategy", "batch", "parts", "least", "grid", "first_step"),
@@ -157,7 +158,8 @@ def _lease(
 ) -> LeasedBlock | None:
     """Lease the samples of a block, or return None if every epoch is issued."""
     ledger = run.progress.ledger
-    if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
+    # The log must show samples as free before they are leased.
+    if ledger.has_unlogged_release or run.now_s >= run.progress.ledger_logged_s + LEDGER_INTERVAL_S:
         log_ledger(run)
     if run.planning.is_timed:
         block_steps = _timed_block_steps(run, num_steps)

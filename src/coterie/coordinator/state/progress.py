@@ -30,6 +30,7 @@ class TrainingProgress:
 
     def __init__(self, strategy: str) -> None:
         self.ledger = SampleLedger(num_train=0)
+        self.ledger_logged_s = 0.0
         # A copy without the rounds that were issued after the newest request for a checkpoint.
         self.checkpoint_ledger = SampleLedger(num_train=0)
         self.issued_strategy = strategy  # the strategy of the newest block

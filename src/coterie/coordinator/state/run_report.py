@@ -188,3 +188,4 @@ def log_ledger(run: Run) -> None:
     log_final(run)
     run.outbox.log(events.Ledger(**run.progress.ledger.to_event()))
     run.progress.ledger.has_unlogged_release = False
+    run.progress.ledger_logged_s = run.now_s

@@ -256,7 +256,7 @@ class Digest:
         if kind in LATEST_KINDS:
             self.latest[kind] = dict(event)
         for key, name in TOTALS.get(kind, {}).items():
-            self.count(name, number_of(event, key))
+            self.count(name, (number_of(event, key) or 0) * event.get("merged", 1))
         for name, value in scalars(event).items():
             if name.startswith("agents/"):  # They are not drawn, and would crowd out other curves.
                 continue
@@ -293,7 +293,7 @@ class Digest:
             case "best":  # Each separate task has its own file, best-TASK.safetensors.
                 self.best[PurePath(text_of(event, "path")).stem.partition("-")[2]] = dict(event)
             case "checkpoint":
-                self.count("checkpoints")
+                self.count("checkpoints", event.get("merged", 1))
 
     def _add_decision(self, event: Event) -> None:
         achieved_per_s = self.decisions[-1].achieved_per_s if self.decisions else None

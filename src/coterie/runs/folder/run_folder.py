@@ -23,7 +23,7 @@ from coterie.runs.folder.backup_folder import release_backup
 from coterie.runs.folder.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
 from coterie.runs.folder.run_lock import check_unused, exclusive_use
 from coterie.runs.folder.written_files import remove_records
-from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
+from coterie.runs.log.event_log import FREQUENT_KINDS, WARNING_PREFIX, StoredEvents
 
 Count = Annotated[int, Field(ge=0)]
 Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
@@ -233,7 +233,7 @@ def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
     """Return the summary of a run that has reached this job's limits, or else None."""
     if not (folder / EVENTS_FILE).is_file():
         return None
-    last = {event["kind"]: event for event in StoredEvents(folder / EVENTS_FILE)}
+    last = {event["kind"]: event for event in StoredEvents(folder / EVENTS_FILE, FREQUENT_KINDS)}
     start, end = last.get("run", {}), last.get("stopped", {})
     if not end.get("ok") or end["seq"] < start.get("seq", 0):
         return None

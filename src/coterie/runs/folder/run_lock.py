@@ -22,7 +22,7 @@ import psutil
 from coterie.errors import CoterieError
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.requests import drop_requests
-from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_log import FREQUENT_KINDS, StoredEvents
 
 try:
     import fcntl
@@ -155,7 +155,7 @@ def _endpoint(run_folder: Path) -> str:
     if not (run_folder / JOIN_KEY_FILE).exists():
         return ""
     try:
-        events = StoredEvents(run_folder / EVENTS_FILE)
+        events = StoredEvents(run_folder / EVENTS_FILE, FREQUENT_KINDS)
         endpoints = [str(event["endpoint"]) for event in events if event.get("endpoint")]
     except CoterieError:
         return ""

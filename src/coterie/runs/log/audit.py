@@ -9,9 +9,11 @@ from itertools import pairwise
 
 from coterie.errors import CoterieError
 from coterie.leases import Span, count_positions, merge_spans
+from coterie.runs.log.committed import CommittedRounds
 from coterie.runs.log.event_text import Event, mapping_of, number_of
 
 MAX_LISTED_SPANS = 5  # in a summary
+UNAUDITED_KINDS = frozenset({"block", "pace", "said", "work"})  # the frequent ones
 ONE_DEVICE = "plain torch loop"  # older releases logged no samples with this strategy
 
 
@@ -164,7 +166,7 @@ class _TrainingRecord:
     """The samples that a log records as trained on, without rounds that a resume undid."""
 
     num_train: int = 0
-    committed: list[tuple[int, int, list[Span]]] = field(default_factory=list)  # round, data epoch
+    committed: list[tuple[int, CommittedRounds]] = field(default_factory=list)  # with their epochs
     last_round: int = 0  # the highest committed round
     finished: dict[int, _FinishedEpoch] = field(default_factory=dict)
     learners: Event = field(default_factory=dict)  # the last reported row of each separate task
@@ -180,8 +182,7 @@ class _TrainingRecord:
         if (resumed_round := number_of(event, "resumed_round")) is not None:
             self._undo_after(resumed_round)
         elif kind == "committed":
-            spans = [(start, stop) for lease in event["leases"].values() for start, stop in lease]
-            self.committed.append((event.get("last_round", 0), event["data_epoch"], spans))
+            self.committed.append((event["data_epoch"], CommittedRounds.of(event)))
             self.last_round = max(self.last_round, event.get("last_round", 0))
             self.is_logged = True
         elif kind == "epoch":
@@ -195,8 +196,8 @@ class _TrainingRecord:
             self.learners = mapping_of(event, "pupils") or self.learners
 
     def _undo_after(self, round: float) -> None:
-        self.committed = [entry for entry in self.committed if entry[0] <= round]
-        self.last_round = max((entry[0] for entry in self.committed), default=0)
+        self.committed = [(n, kept) for n, each in self.committed if (kept := each.up_to(round))]
+        self.last_round = max((each.last_round for _, each in self.committed), default=0)
         self.finished = {n: epoch for n, epoch in self.finished.items() if epoch.round <= round}
 
 
@@ -210,8 +211,8 @@ def _audit(events: Iterable[Event]) -> Audit:
             "complete epoch. Audit the whole log of a run that trains on a data set."
         )
     spans_by_epoch: dict[int, list[Span]] = {}
-    for _, data_epoch, spans in record.committed:
-        spans_by_epoch.setdefault(data_epoch, []).extend(spans)
+    for data_epoch, rounds in record.committed:
+        spans_by_epoch.setdefault(data_epoch, []).extend(rounds.spans)
     epoch_audits = [
         epoch.audit(data_epoch, spans_by_epoch.get(data_epoch, []))
         for data_epoch, epoch in record.finished.items()

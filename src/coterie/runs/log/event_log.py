@@ -1,8 +1,11 @@
-"""A run's event log: an append-only file with one JSON object per line.
+"""A run's event log: a file with one JSON object per line.
 
 Every event has `seq` (counted from 0), `time_s` (Unix time) and `kind`, followed by its own fields.
 An incomplete last line, which a crash may leave, is ignored. Readers tolerate missing and unknown
 fields, so logs of other versions stay readable.
+
+Events are only appended, but the writer of a long log replaces it by a compacted copy from time to
+time. Readers then find their place again by `seq`.
 """
 
 from __future__ import annotations
@@ -12,19 +15,27 @@ import json
 import math
 import os
 import sys
+import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
 from numbers import Integral, Real
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO, NamedTuple
 
 from coterie.errors import CoterieError
+from coterie.runs.log.compaction import seq_and_kind
+from coterie.runs.log.compactor import Compactor
 
 POLL_S = 0.05
 SEARCH_BYTES = 1 << 12  # the block size of the search for the last line
 MAX_PENDING = 100_000  # enough events for hours of a run, in a few hundred megabytes
 WARNING_PREFIX = "warning: "  # marks lines on stderr that are not errors
+# The kinds of which a log may have very many. Readers skip those that they do not need.
+FREQUENT_KINDS = frozenset(
+    {"block", "books", "checkpoint", "committed", "epoch", "memory", "pace", "progress", "said"}
+    | {"agreed", "scores", "script_progress", "work"}
+)
 READ_ERROR = "Cannot read the event log {}: {}. Give the events.jsonl of a run folder."
 WRITE_ERROR = (
     "Events cannot be appended to {}: {}. Free some disk space or make the file writable, then "
@@ -50,10 +61,10 @@ class EventLog:
         with _explained(WRITE_ERROR, self._path):
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._file = self._path.open("ab", buffering=0)
-            self._end_bytes = _line_start(self._path, self._path.stat().st_size)
+            self._end_bytes, last = _end_of(self._path)
             self._file.truncate(self._end_bytes)
-            last = next(_lines(self._path, _line_start(self._path, self._end_bytes - 1)), None)
         self._next_seq: int = _parse(last, self._path)["seq"] + 1 if last else 0
+        self._compactor, self._lock = Compactor(self._path), threading.RLock()
 
     def write(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Append an event, and return it as `read` would.
@@ -68,11 +79,23 @@ class EventLog:
                 "sets seq, time_s and kind. Rename them."
             )
         event: dict[str, Any] = _json_value(stamp | fields)
-        self._append(json.dumps(event, allow_nan=False).encode() + b"\n")
-        self._next_seq += 1
+        with self._lock:
+            event["seq"] = self._next_seq
+            self._append(json.dumps(event, allow_nan=False).encode() + b"\n")
+            self._next_seq += 1
+            if not self._file.closed and self._compactor.is_ready(self._end_bytes):
+                self._replace_file()
         return event
 
+    def await_compaction(self) -> None:
+        """Finish a compaction that has begun."""
+        with self._lock:
+            self._compactor.wait()
+            if self._compactor.is_ready(0):
+                self._replace_file()
+
     def close(self) -> None:
+        self._compactor.close()
         self._file.close()
 
     def __enter__(self) -> EventLog:
@@ -80,6 +103,15 @@ class EventLog:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _replace_file(self) -> None:
+        with _explained(WRITE_ERROR, self._path):
+            try:
+                self._file.close()
+                self._compactor.replace_log()
+            finally:
+                self._file = self._path.open("ab", buffering=0)
+                self._end_bytes = self._file.seek(0, os.SEEK_END)
 
     def _append(self, line: bytes) -> None:
         with _explained(WRITE_ERROR, self._path):
@@ -107,27 +139,40 @@ def _explained(message: str, path: Path) -> Iterator[None]:
 class StoredEvents:
     """The events that a log contains now. Each iteration streams them from the file.
 
+    Args:
+        path: The log.
+        skip: Kinds of events that are left out, which is much faster than reading them.
+        keep_last: The number of events of each skipped kind that are read nevertheless.
+
     Raises:
         CoterieError: If the file is missing, or a line is not an event.
     """
 
-    def __init__(self, path: Path | str) -> None:
-        self._path = Path(path)
+    def __init__(self, path: Path | str, skip: Collection[str] = (), keep_last: int = 0) -> None:
+        self._path, self._skip, self._keep_last = Path(path), skip, keep_last
         with _explained(READ_ERROR, self._path):
-            self._end_bytes = _line_start(self._path, self._path.stat().st_size)
+            self._end = _end_of(self._path)
 
     def __bool__(self) -> bool:
-        return self._end_bytes > 0
+        return self._end.offset_bytes > 0
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
-        with _explained(READ_ERROR, self._path):
-            for line in _lines(self._path, 0, self._end_bytes):
+        with _explained(READ_ERROR, self._path), self._path.open("rb") as file:
+            end_bytes = _find(file, self._end)
+            counted = _lines(file, 0, end_bytes) if self._keep_last else ()
+            num_left = Counter(seq_and_kind(line)[1] for line in counted)
+            for line in _lines(file, 0, end_bytes):
+                if self._skip and (kind := seq_and_kind(line)[1]) in self._skip:
+                    num_left[kind] -= 1
+                    if not 0 <= num_left[kind] < self._keep_last:
+                        continue
                 yield _parse(line, self._path)
 
 
 def count_events(path: Path) -> int:
-    """Return the number of events in a log, or 0 if it does not exist yet."""
-    return sum(1 for _ in _lines(path)) if path.exists() else 0
+    """Return the number of events that were ever written to a log, or 0 if it does not exist."""
+    last = _end_of(path).line if path.exists() else b""
+    return _parse(last, path)["seq"] + 1 if last else 0
 
 
 def read(path: Path | str) -> list[dict[str, Any]]:
@@ -149,44 +194,76 @@ def read(path: Path | str) -> list[dict[str, Any]]:
 
 
 def follow(
-    path: Path | str, until: Callable[[], bool], sleep: Callable[[float], None] = time.sleep
+    path: Path | str,
+    until: Callable[[], bool],
+    sleep: Callable[[float], None] = time.sleep,
+    first_seq: int = 0,
 ) -> Iterator[dict[str, Any]]:
-    """Yield all events of a log as they are written. The file need not exist yet.
+    """Yield the events of a log from `first_seq` on, as they are written. It need not exist yet.
 
     The generator ends once `until()` is true and all earlier events have been yielded.
 
     >>> list(follow("no/such/events.jsonl", until=lambda: True))
     []
     """
-    path, offset_bytes = Path(path), 0
+    path, place = Path(path), _Place()
     while True:
         is_last = until()
-        with contextlib.suppress(FileNotFoundError):  # nothing is written yet
-            for line in _lines(path, offset_bytes):
-                offset_bytes += len(line)
-                yield _parse(line, path)
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            offset_bytes = _find(file, place)
+            for line in _lines(file, offset_bytes, _line_start(file, file.seek(0, os.SEEK_END))):
+                place = _Place(offset_bytes := offset_bytes + len(line), line)
+                if not 0 <= seq_and_kind(line)[0] < first_seq:
+                    event = _parse(line, path)
+                    if event["seq"] >= first_seq:
+                        yield event
+            place = place._replace(offset_bytes=offset_bytes)
         if is_last:
             return
         sleep(POLL_S)
 
 
-def _lines(path: Path, offset_bytes: int = 0, end_bytes: float = math.inf) -> Iterator[bytes]:
-    """Yield the complete lines from an offset on. A writer may still replace an incomplete one."""
-    end_bytes = min(end_bytes, _line_start(path, path.stat().st_size))
+class _Place(NamedTuple):
+    """A position in a log, and the line that ends there."""
+
+    offset_bytes: int = 0
+    line: bytes = b""
+
+
+def _end_of(path: Path) -> _Place:
+    """Return the end of the last complete line. A writer may still replace an incomplete one."""
     with path.open("rb") as file:
-        file.seek(offset_bytes)
-        while offset_bytes < end_bytes and (line := file.readline()):
-            offset_bytes += len(line)
-            yield line
+        end_bytes = _line_start(file, file.seek(0, os.SEEK_END))
+        start_bytes = file.seek(_line_start(file, end_bytes - 1))
+        return _Place(end_bytes, file.read(end_bytes - start_bytes))
 
 
-def _line_start(path: Path, offset_bytes: int) -> int:
+def _find(file: BinaryIO, place: _Place) -> int:
+    """Return the offset of a place, which a compaction may have moved."""
+    file.seek(max(0, place.offset_bytes - len(place.line)))
+    if file.read(len(place.line)) == place.line:
+        return place.offset_bytes
+    last_seq, offset_bytes = seq_and_kind(place.line)[0], 0
+    for line in _lines(file, 0, _line_start(file, file.seek(0, os.SEEK_END))):
+        if seq_and_kind(line)[0] > last_seq:
+            break
+        offset_bytes += len(line)
+    return offset_bytes
+
+
+def _lines(file: BinaryIO, offset_bytes: int, end_bytes: int) -> Iterator[bytes]:
+    file.seek(offset_bytes)
+    while offset_bytes < end_bytes and (line := file.readline()):
+        offset_bytes += len(line)
+        yield line
+
+
+def _line_start(file: BinaryIO, offset_bytes: int) -> int:
     """Return the position after the last newline before an offset, or 0 if there is none."""
-    with path.open("rb") as file:
-        for stop in range(offset_bytes, 0, -SEARCH_BYTES):
-            start = file.seek(max(0, stop - SEARCH_BYTES))
-            if (at := file.read(stop - start).rfind(b"\n")) >= 0:
-                return start + at + 1
+    for stop in range(offset_bytes, 0, -SEARCH_BYTES):
+        start = file.seek(max(0, stop - SEARCH_BYTES))
+        if (at := file.read(stop - start).rfind(b"\n")) >= 0:
+            return start + at + 1
     return 0
 
 
@@ -205,8 +282,10 @@ def _parse(line: bytes, path: Path) -> dict[str, Any]:
 
 def _json_value(value: Any) -> Any:
     """Convert a value, which may contain NumPy numbers and paths, to JSON types."""
-    if value is None or isinstance(value, bool | str):
+    if value is None or type(value) is int or isinstance(value, bool | str):
         return value
+    if type(value) is float:  # The checks of abstract classes are slow.
+        return value if math.isfinite(value) else None
     if isinstance(value, Integral):
         return int(value)
     if isinstance(value, Real):
@@ -242,9 +321,10 @@ class BufferedEventLog(EventLog):
     def flush(self) -> str:
         """Write the pending events. Return why that failed, or "" on success."""
         try:
-            while self._pending:
-                super()._append(self._pending[0])
-                self._pending.popleft()
+            with self._lock:
+                while self._pending:
+                    super()._append(self._pending[0])
+                    self._pending.popleft()
         except CoterieError as error:
             found = getattr(error.__cause__, "strerror", None) or error
             return f"Events cannot be appended to {self._path}: {found}."

@@ -84,6 +84,8 @@ class Run(Record, kind="run"):
     """The version of the model, in the log of a server."""
     url: str = OPTIONAL
     """The address of the server, in the log of a server."""
+    format_version: int = OPTIONAL
+    """The version of the run folder's format, from version 5 on."""
 
 
 class TaskBuilt(Record, kind="task"):
@@ -421,7 +423,11 @@ class Committed(Record, kind="committed"):
     data_epoch: int
     """The index of the epoch."""
     leases: Mapping[str, Any]
-    """The positions of the samples that each agent trained on."""
+    """The positions of the samples that each agent trained on. A merged event lists them in the
+    order of their rounds, under `*` if several agents have trained on them."""
+    parts: Sequence[Sequence[int]] = OPTIONAL
+    """The events that were merged, as triples of a count, rounds and samples. Each of that many
+    events has advanced `last_round` by those rounds, and had that many of the positions."""
 
 
 class Ledger(Record, kind="books"):
