@@ -132,6 +132,7 @@ def test_every_machine_gets_what_the_scripts_wrote_and_nothing_else(machines):
     assert contents(m.laptop) == contents(m.top / "pi") | {"diary.txt": "private"}
     assert "diary.txt" not in contents(m.desk)
     assert (m.laptop / "latest" / "shard 1").stat().st_size == 3_000_000
+    assert (m.laptop / "result.json").stat().st_mode == (m.desk / "result.json").stat().st_mode
     for name in shared:
         assert len({(m.top / n / name).stat().st_mtime_ns for n in ("desk", "laptop", "pi")}) == 1
     assert "do not get edited.txt in" in m.screen

@@ -36,7 +36,7 @@ OUTSIDE = "a symbolic link leads out of the project folder"
 CROWDED = f"the script has written more than {MAX_FILES:,} files, and only the first are shared"
 # The module and the function of each native writer, whose second argument is the path.
 NATIVE_WRITERS = (
-    *(("torch", "save"), ("torch.jit", "save"), ("torch.export", "save")),
+    *(("torch", "save"), ("torch.export", "save")),
     *(("safetensors.torch", "serialize_file"), ("safetensors.numpy", "serialize_file")),
 )
 
@@ -134,7 +134,7 @@ class WriteWatcher:
         builtins.open = io.open = _Open(io.open, self._open)
         for module, name in NATIVE_WRITERS:
             after_import(module, functools.partial(self._wrap_writer, name))
-        after_import("torch.jit", lambda jit: self._wrap_writer("save", jit.RecursiveScriptModule))
+        after_import("torch", lambda torch: self._wrap_writer("save", torch.ScriptModule))
         atexit.register(self.finish)
         _watchers.append(self)
 

@@ -89,7 +89,8 @@ def guard_files(get_status: Callable[[], ScriptStatus]) -> Iterator[None]:
 def _guarded_torch_save(obj: object, f: Any, *args: Any, **options: Any) -> None:
     files = _files.get(None)
     if files is None or not isinstance(f, str | os.PathLike):
-        _torch_save(obj, f, *args, **options)
+        with writing(f):
+            _torch_save(obj, f, *args, **options)
     else:
         files.write(f, lambda path: _torch_save(obj, path, *args, **options))
 

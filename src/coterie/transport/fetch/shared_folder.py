@@ -51,6 +51,7 @@ class Entry(Message, frozen=True):
     written_ns: Time = 0  # by the receiver's clock
     mtime_ns: Time = 0
     inode: int = 0  # shows that both machines use one network folder
+    is_private: bool = False  # whether only its owner may read it
     info: FileInfo = FileInfo()
     target: str = ""
 
@@ -168,6 +169,7 @@ class SharedFolder:
             self.keep(name, f"a shared file may have {format_size(MAX_FILE_BYTES, 'GB')} at most")
             return None
         fields |= {"mtime_ns": max(0, status.st_mtime_ns), "inode": status.st_ino}
+        fields["is_private"] = not status.st_mode & 0o077
         entry = entry.model_copy(update=fields | {"info": describe(path)})
         return entry if stamp_of(path) == record.stamp and path.resolve() == path else None
 
@@ -309,6 +311,8 @@ class SharedFolder:
             if content is None:
                 partial.symlink_to(os.path.relpath(self.files.project / entry.target, path.parent))
             else:
+                if entry.is_private:
+                    content.chmod(0o600)
                 shutil.move(content, partial)
                 os.utime(partial, ns=(entry.mtime_ns, entry.mtime_ns))
         self._adopt(entry)
