@@ -18,7 +18,14 @@ from pathlib import Path
 from coterie.errors import CoterieError, quoted
 from coterie.machine.byte_ranges import ByteRange
 from coterie.runs.folder.run_lock import exclusive_use
-from coterie.runs.folder.written_files import JOINED_FOLDER, Record, WrittenFiles, key_of, stamp_of
+from coterie.runs.folder.written_files import (
+    JOINED_FOLDER,
+    Record,
+    WrittenFiles,
+    key_of,
+    stamp_of,
+    timestamp_ns,
+)
 from coterie.scripts.write_watcher import unwatched
 from coterie.transport.fetch import shared_folder as shared
 from coterie.transport.fetch.client import FetchClient
@@ -145,7 +152,7 @@ class FolderSync:
         )
 
     def _report(self, status: FolderStatus, wait_s: float | None = ABSENCE_S) -> FolderOrder:
-        sent_ns = time.time_ns()
+        sent_ns = timestamp_ns()
         response = self._client.request(shared.STATUS, status.encode(), wait_s)
         order = FolderOrder.decode(response.result())
         # The offset errs on the late side, so that no file seems older than a later deletion.

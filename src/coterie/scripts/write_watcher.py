@@ -26,7 +26,13 @@ import psutil
 
 from coterie.machine.import_hooks import after_import
 from coterie.machine.open_files import flush_open_files
-from coterie.runs.folder.written_files import Record, WrittenFiles, new_record, stamp_of
+from coterie.runs.folder.written_files import (
+    Record,
+    WrittenFiles,
+    new_record,
+    stamp_of,
+    timestamp_ns,
+)
 
 MAX_FILES = 10_000  # in one folder and its subfolders
 MAX_LOGS = 100
@@ -372,7 +378,7 @@ class WriteWatcher:
         return name if path.startswith(self._prefix) and self.files.is_watched(name) else ""
 
     def _now_ns(self) -> int:
-        return time.time_ns() if self._is_main() else 0
+        return timestamp_ns() if self._is_main() else 0
 
     def _note_created(self, path: str) -> None:
         self._created[path] = None

@@ -18,7 +18,13 @@ from coterie.errors import CoterieError
 from coterie.machine.atomic_file import atomic_write
 from coterie.planner.listing import format_names
 from coterie.runs.folder.liveness import mark_alive
-from coterie.runs.folder.written_files import RECORDS_FOLDER, Record, WrittenFiles, key_of
+from coterie.runs.folder.written_files import (
+    RECORDS_FOLDER,
+    Record,
+    WrittenFiles,
+    key_of,
+    timestamp_ns,
+)
 from coterie.runs.log import events
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch import shared_folder as shared
@@ -167,7 +173,7 @@ class FolderHub:
     # -- requests ---------------------------------------------------------------------------------
 
     def _on_status(self, agent: str, body: bytes) -> bytes:
-        now_ns, status = time.time_ns(), FolderStatus.decode(body)
+        now_ns, status = timestamp_ns(), FolderStatus.decode(body)
         peer = self._peers.setdefault(agent, _Peer(time.monotonic()))
         self._new_notes.extend(status.notes)
         peer.status, peer.heard_s = status, time.monotonic()

@@ -64,6 +64,11 @@ def stamp_of(path: str | Path) -> str:
     return f"{status.st_size} {status.st_mtime_ns}"
 
 
+def timestamp_ns() -> int:
+    """Return the time by which changes are ordered. It must outlast a reboot, as file times do."""
+    return time.time_ns()
+
+
 def new_record(name: str, state: State, stamp: str = "", target: str = "") -> Record:
     """Describe a change that takes place now."""
     return Record(name, state, stamp, secrets.token_hex(8), time.time_ns(), target=target)

@@ -6,7 +6,6 @@ import itertools
 import os
 import re
 import shutil
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -18,7 +17,13 @@ from pydantic import Field
 
 from coterie.errors import format_size
 from coterie.machine.atomic_file import atomic_write
-from coterie.runs.folder.written_files import SET_ASIDE, Record, WrittenFiles, stamp_of
+from coterie.runs.folder.written_files import (
+    SET_ASIDE,
+    Record,
+    WrittenFiles,
+    stamp_of,
+    timestamp_ns,
+)
 from coterie.transport.fetch.files import BLOCK_BYTES, FileInfo, describe
 from coterie.transport.fetch.messages import Message
 
@@ -232,7 +237,7 @@ class SharedFolder:
         for folder in Path(name).parents[:-1]:
             move = self.files.records.get(f"{folder.as_posix()}/")
             # After the clock has jumped back, the order of changes is unknown.
-            is_past = move and move.written_ns < time.time_ns() + NEW_FOLDER_NS
+            is_past = move and move.written_ns < timestamp_ns() + NEW_FOLDER_NS
             if move and is_past and move.state == "moved" and move.name not in followed:
                 is_renamed = move.target and not (self.files.project / folder).exists()
                 if written_ns < move.written_ns + CLOCK_ERROR_NS * bool(is_renamed):
@@ -251,7 +256,7 @@ class SharedFolder:
                 self._adopt(entry)
             return "done"
         is_next = own is not None and self._follows(entry, own)
-        is_early = not path.parent.exists() and time.time_ns() < entry.written_ns + NEW_FOLDER_NS
+        is_early = not path.parent.exists() and timestamp_ns() < entry.written_ns + NEW_FOLDER_NS
         is_in_use = is_busy or (own is not None and not is_next and not is_idle)
         if not must_end and (is_in_use or (is_early and not is_idle)):
             return "later"
