@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from coterie.config.data_names import is_on_hub, listed, split_part
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.project_files import is_in_project
 from coterie.config.table_spec import TableSpec
 
 HUB_PERMISSION = "hub-datasets"  # No module has this name, so allowing it allows no calls.
@@ -24,26 +24,25 @@ def data_paths(job: Job) -> dict[str, list[str]]:
 
 
 def paths_outside_root(job: Job, allowed_modules: Collection[str] = ()) -> list[str]:
-    """Return the names of data that is not below the job's root.
+    """Return the names of data that is not among the project's files below the job's root.
 
     The Hub counts unless it is allowed, since this machine's token may open private datasets.
     """
-    root = os.path.abspath(job.root)
 
     def is_outside(name: str) -> bool:
         if is_on_hub(name):
             return HUB_PERMISSION not in allowed_modules
-        paths = (Path(os.path.abspath(Path(root, each))) for each in (name, split_part(name)[0]))
-        return not all(path.is_relative_to(root) for path in paths)
+        return not all(is_in_project(job.root, each) for each in (name, split_part(name)[0]))
 
     return [name for names in data_paths(job).values() for name in names if is_outside(name)]
 
 
 def with_data_below_root(job: Job) -> Job:
     """Return the job for agents that read no data, but would refuse a path outside their root."""
+    outside = paths_outside_root(job)
     moved = {
-        key: Path(key, Path(names[0]).name).as_posix()
+        key: Path(key, Path(names[0]).name.lstrip(".")).as_posix()
         for key, names in data_paths(job).items()
-        if any(is_on_hub(name) or Path(name).anchor or ".." in Path(name).parts for name in names)
+        if any(n in outside or Path(n).anchor or ".." in Path(n).parts for n in names)
     }
     return job.model_copy(update={"task": job.task and job.task.model_copy(update=moved)})

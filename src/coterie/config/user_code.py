@@ -200,8 +200,8 @@ def _checked_path(name: str) -> PurePosixPath:
     return path
 
 
-def _digest_of(root: Path, name: str) -> str:
+def _digest_of(root: Path, name: str) -> str | None:
     try:
         return _digest((root / _checked_path(name)).read_text(encoding="utf-8", errors="replace"))
     except OSError:
-        return ""
+        return None  # No digest that a run sends can match this.

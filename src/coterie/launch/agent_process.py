@@ -70,7 +70,7 @@ from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
 from coterie.scripts.user_loop.group_agent import ScriptContext
 from coterie.scripts.user_loop.main_module import become_script
 from coterie.scripts.user_loop.script import run_script
-from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls
+from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls, check_entry_points
 from coterie.tasks.datasets.passes import seeded_rng
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import traceback_of
@@ -103,6 +103,7 @@ class JoinSettings:
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
     files: RunFiles | None = None
     command: JoinCommand | None = None  # with which the agent replaces its process
+    entry_points: tuple[str, ...] = ()  # If given, the run may start no other files below `root`.
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -409,6 +410,7 @@ def _code_folder(
             # A served Hugging Face folder has no job, and so it names no code.
             if welcome.job and EVERY_MODULE not in settings.allowed_modules:
                 job = parse_job({**welcome.job, "root": str(settings.root.resolve())})
+                check_entry_points(job, settings.entry_points)
                 receives_data = can_receive and bool(job.share_data)
                 check_calls(job, welcome.code_digests, settings.allowed_modules, receives_data)
             return settings.root

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from coterie.config.job import Job, Script, TaskSpec
+from coterie.config.user_code import check_same_code
 from coterie.errors import JobError
-from coterie.tasks.building.allowed_calls import check_calls
+from coterie.tasks.building.allowed_calls import check_calls, check_entry_points
 
 ROOT = Path(__file__).parents[3]
 MODULE = """
@@ -109,6 +110,56 @@ def test_a_script_has_to_be_shared(tmp_path):
         check_calls(job, {"other.py": "its digest"}, ())
 
 
+def script_job(root: Path, path: str) -> Job:
+    return Job(name="x", script=Script(path=path, digest="0"), root=str(root))
+
+
+@pytest.mark.parametrize("path", [".venv/bin/tool.py", "other_project/wipe.py", ".hidden.py"])
+def test_a_run_cannot_choose_a_script_elsewhere_in_the_folder(tmp_path, path):
+    with pytest.raises(JobError, match="only a visible script directly in"):
+        check_calls(script_job(tmp_path, path), {path: "its digest"}, ())
+
+
+def calling(root: Path, call: str) -> Job:
+    task = TaskSpec(model=call, train=call, test=call)
+    keys = {"optimizer": "torch.optim:SGD", "batch": 8, "until": {"epochs": 1.0}}
+    return Job(name="x", task=task, root=str(root), **keys)
+
+
+@pytest.mark.parametrize(
+    ("path", "other_file"),
+    [
+        ("env/Lib/tool.py", "env/pyvenv.cfg"),
+        ("conda/tool.py", "conda/conda-meta"),
+        ("node_modules/tool.py", "README"),
+        ("package/tool.py", "package/__init__.py"),  # which the run has not listed
+        ("wsgiref/util.py", "README"),  # The package of the standard library would be imported.
+    ],
+)
+def test_a_run_cannot_declare_other_code_as_its_own(tmp_path, path, other_file):
+    (tmp_path / path).parent.mkdir(parents=True)
+    for name in (path, other_file):
+        (tmp_path / name).write_text("raise SystemExit('it was imported')")
+    job = calling(tmp_path, path.removesuffix(".py").replace("/", ".") + ":main")
+    with pytest.raises(JobError, match="not in the files that both sides share"):
+        check_calls(job, {path: "its digest"}, ())
+
+
+def test_a_missing_file_does_not_stand_for_an_installed_module(tmp_path):
+    with pytest.raises(JobError, match="differs from the run's, or is missing"):
+        check_same_code(tmp_path, {"subprocess.py": ""})
+    with pytest.raises(JobError, match="--allow subprocess"):
+        check_calls(calling(tmp_path, "subprocess:run"), {"subprocess.py": ""}, ())
+
+
+def test_the_owner_of_a_machine_can_name_the_files_that_may_be_started(tmp_path, module):
+    for job in (script_job(tmp_path, f"{module}.py"), calling(tmp_path, f"{module}:net")):
+        check_entry_points(job, [])
+        check_entry_points(job, [f"./{module}.py"])
+        with pytest.raises(JobError, match="which --only does not name"):
+            check_entry_points(job, ["train.py"])
+
+
 def test_all_names_in_the_manual_and_in_examples_are_allowed(tmp_path, module):
     pages = [*(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.yaml")]
     texts = [page.read_text(encoding="utf-8") for page in pages]
@@ -124,6 +175,7 @@ def test_all_names_in_the_manual_and_in_examples_are_allowed(tmp_path, module):
     [
         ({"trust_remote_code": True}, "transformers_modules"),
         ({"train": "data/../../notes.txt"}, "*"),
+        ({"train": ".ssh/notes.txt"}, "*"),
         ({"validation": "/elsewhere/notes.txt"}, "*"),
     ],
 )

@@ -10,7 +10,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from coterie.data.pretrained.received_models import BACKUP_MODELS_VARIABLE, received_model
+from coterie.data.pretrained.private_models import refuse_withheld
+from coterie.data.pretrained.received_models import (
+    BACKUP_MODELS_VARIABLE,
+    check_adapter_base,
+    received_model,
+)
 from coterie.machine.import_hooks import after_import
 from coterie.runs.folder.backup_folder import INPUTS, MODELS
 
@@ -65,7 +70,11 @@ def _wrap(load: Callable[..., Any], with_weights: bool) -> Callable[..., Any]:
     def from_pretrained(cls: type, /, *args: Any, **options: Any) -> Any:
         name = args[0] if args else options.get(NAME_ARGUMENT)
         if (folder := _find(name, options, with_weights)) is None:
+            if isinstance(name, str | Path) and not os.path.exists(name):
+                refuse_withheld(str(name))
             return load(cls, *args, **options)
+        if with_weights:
+            check_adapter_base(folder)
         options.pop(NAME_ARGUMENT, None)
         loaded = load(cls, str(folder), *args[1:], **options)
         # A saved adapter has to name its base model, not a folder in this machine's cache.

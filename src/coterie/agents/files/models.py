@@ -16,16 +16,16 @@ from pathlib import Path
 from coterie.data.pretrained import model_cache
 from coterie.data.pretrained.download_lock import download_lock
 from coterie.data.pretrained.model_files import SENDABLE_FILES, cached_snapshot, has_all_weights
+from coterie.data.pretrained.private_models import SOURCE_VARIABLE
 from coterie.errors import CoterieError, JobError
 from coterie.runs.log.event_text import printable
 from coterie.transport.fetch import messages
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.download import Download
 from coterie.transport.fetch.endpoint import FetchError, ProviderUnavailable
-from coterie.transport.fetch.files import FileInfo, block_hash
+from coterie.transport.fetch.files import FileInfo, block_hash, describe
 from coterie.transport.fetch.messages import ModelListing, ModelRequest, NeededModels
 
-SOURCE_VARIABLE = "COTERIE_MODELS_FROM"
 SWITCH_INTERVAL_S = 0.0002
 SLOW_IMPORTS = ("transformers.modeling_layers", "transformers.modeling_utils", "peft")
 
@@ -105,9 +105,11 @@ class ModelReceiver:
                 "configuration and tokenizer files are accepted. Do not join this run."
             )
         own = cached_snapshot(name, listing.commit) if listing.commit else None
-        if own and all(_has_size(own / file, info) for file, info in listing.files.items()):
-            return own
-        folder = self._download(request, listing, own)
+        # Only a run that has the same files may use this machine's copy, which may be private.
+        if own and all(_has_content(own / file, info) for file, info in listing.files.items()):
+            folder = own
+        else:
+            folder = self._download(request, listing, own)
         if request.with_weights and not has_all_weights(folder, listing.files):
             raise JobError(f"The run sent only a part of {name}. Check the model on its machine.")
         return folder
@@ -132,6 +134,10 @@ class ModelReceiver:
 
 def _has_size(path: Path, info: FileInfo) -> bool:
     return path.is_file() and path.stat().st_size == info.num_bytes
+
+
+def _has_content(path: Path, info: FileInfo) -> bool:
+    return _has_size(path, info) and describe(path) == info
 
 
 def _import_until(is_done: Callable[[], bool]) -> None:

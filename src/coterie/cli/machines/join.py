@@ -65,7 +65,8 @@ class GuestOptions:
             metavar="MODULE",
             help="An installed module that the run may call in addition to its own code. Can be "
             "repeated, and `'*'` allows all modules. `hub-datasets` lets the run download datasets "
-            "from the Hub.",
+            "from the Hub, and `private-models` lets it use this machine's Hub token and its "
+            "private models.",
         ),
     ] = None
     data: Annotated[
@@ -128,6 +129,14 @@ class LendOptions(GuestOptions):
             "code, use the stored pairings.",
         ),
     ] = False
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FILE",
+            help="The script or module below `--root` that the run may start. Can be repeated. By "
+            "default, it may start any file of the project of which it has an identical copy.",
+        ),
+    ] = None
 
     @property
     def is_guest(self) -> bool:
@@ -144,6 +153,7 @@ class LendOptions(GuestOptions):
             f"--{n}={value}" for n, value in values.items() if value != getattr(LendOptions, n)
         ]
         given += [f"--allow={module}" for module in self.allow or ()]
+        given += [f"--only={file}" for file in self.only or ()]
         flags = {"--accept-code": self.accept_code, "--all-gpus": self.all_gpus}
         return [*given, *(flag for flag, is_set in flags.items() if is_set)]
 
@@ -213,6 +223,10 @@ def _check_options(target: str, is_address: bool, name: str | None, options: Len
     limit_environment(options.memory)
     if options.is_guest and (options.accept_code or name):
         raise JobError(_NOT_FOR_GUESTS)
+    if options.only and (options.is_guest or options.accept_code or "*" in (options.allow or ())):
+        raise JobError(
+            "--only has no effect with --data, --accept-code or --allow '*'. Remove one of them."
+        )
     if options.is_guest and options.all_gpus:
         raise JobError("A guest trains on one device. Remove --all-gpus.")
     if options.is_guest and options.stay:
@@ -271,6 +285,7 @@ def _join_as_agent(
     pid, _, duty = beside.partition("@")
     watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
     from coterie.agents.files.run_files import RunFiles
+    from coterie.data.pretrained.private_models import MODELS_PERMISSION, withholding_models
     from coterie.machine.throttle import DutyCycle
     from coterie.scripts.relaunch import JoinCommand
 
@@ -281,18 +296,20 @@ def _join_as_agent(
     command, files = JoinCommand(arguments, join_key), None
     if not int(pid):
         files = RunFiles(endpoint, join_key, agent_name, options.root, options.runs)
-    with files or nullcontext():
+    allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
+    shares_models = options.accept_code or bool({"*", MODELS_PERMISSION} & {*allowed_modules})
+    with files or nullcontext(), nullcontext() if shares_models else withholding_models():
         import_torch(AGENT_MODULE)
         from coterie.launch import agent_process as agent
 
         if not int(pid):
             _announce_agent_device()
-        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
             is_preemptible=True,
             files=files,
             command=command,
+            entry_points=tuple(options.only or ()),
         )
         if exit_code := agent.main(agent_name, join_settings, options.threads, rest_s):
             raise typer.Exit(exit_code)

@@ -20,6 +20,7 @@ from coterie.data.pretrained.model_files import (
     CONFIG_FILE,
     download,
 )
+from coterie.data.pretrained.private_models import is_withheld_folder
 from coterie.data.pretrained.received_models import received_model
 from coterie.errors import JobError, quoted
 
@@ -126,7 +127,7 @@ def base_folder(folder: Path) -> Path:
             f"its {ADAPTER_FILE}."
         )
     for candidate in (Path(name), folder.resolve().parent / name):
-        if (candidate / CONFIG_FILE).is_file():
+        if (candidate / CONFIG_FILE).is_file() and not is_withheld_folder(candidate):
             return candidate
     try:
         revision = config.get("revision")

@@ -18,7 +18,13 @@ from coterie.data.pretrained.model_files import (
     download_file,
     weight_files,
 )
-from coterie.data.pretrained.received_models import read_origin, received_model
+from coterie.data.pretrained.private_models import (
+    is_withheld_folder,
+    refusal,
+    refuse_withheld,
+    withholds_models,
+)
+from coterie.data.pretrained.received_models import check_adapter_base, read_origin, received_model
 from coterie.errors import JobError
 
 DIGEST_PREFIX = "sha256:"
@@ -33,9 +39,20 @@ def find_folder(
     may_run_code: bool = False,
 ) -> Path | None:
     """Return a model's own folder, or else the copy that the run sends. None stands for the Hub."""
-    if os.path.isdir(folder := _own_path(name, root)):  # Another user's home may be unreadable.
+    folder = _own_path(name, root)
+    is_here = os.path.isdir(folder)  # Another user's home may be unreadable.
+    # A run that has pinned the digest of a folder's weights has them too.
+    is_pinned = (revision or "").startswith(DIGEST_PREFIX)
+    if is_here and (is_pinned or not is_withheld_folder(folder.absolute(), root)):
         return folder
-    return received_model(name, revision, with_weights, may_run_code)
+    if received := received_model(name, revision, with_weights, may_run_code):
+        check_adapter_base(received)
+        return received
+    if withholds_models() and (is_here or os.path.isdir(name)):
+        raise refusal(name)
+    if not is_pinned:
+        refuse_withheld(name)
+    return None
 
 
 def _own_path(name: str, root: str | Path) -> Path:

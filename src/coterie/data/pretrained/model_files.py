@@ -12,6 +12,7 @@ from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.data.pretrained.errors import pretrained_errors
+from coterie.data.pretrained.private_models import refuse_withheld
 from coterie.errors import JobError, quoted
 
 HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
@@ -179,6 +180,7 @@ def download_file(name: str, revision: str | None, file: str) -> Path:
     require_package("transformers", f"the model {name}")
     from huggingface_hub import hf_hub_download
 
+    refuse_withheld(name)
     with pretrained_errors(name):
         return Path(hf_hub_download(name, file, revision=revision))
 
@@ -221,6 +223,7 @@ def download_companions(
 def _download(name: str, revision: str | None, with_weights: bool) -> Path:
     from huggingface_hub import snapshot_download
 
+    refuse_withheld(name)
     wanted = [*(f"*.{suffix}" for suffix in TEXT_SUFFIXES), *(HUB_WEIGHTS * with_weights)]
     folder = snapshot_download(
         name, revision=revision, allow_patterns=wanted, ignore_patterns=list(OTHER_FORMATS)

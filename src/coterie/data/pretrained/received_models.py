@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from coterie.data.pretrained.model_files import names_own_code
+from coterie.data.pretrained.model_files import ADAPTER_FILE, names_own_code, read_settings
+from coterie.data.pretrained.private_models import is_withheld_folder, refusal, refuse_withheld
 from coterie.machine.atomic_file import atomic_write
 
 ORIGIN_FILE = ".origin.json"  # the name and revision of a model in a backup
@@ -48,6 +49,15 @@ def received_model(
         return None
     folder = find(name, revision, with_weights)
     return None if folder and may_run_code and names_own_code(folder) else folder
+
+
+def check_adapter_base(folder: Path) -> None:
+    """Refuse a received adapter for which `from_pretrained` would load a withheld base model."""
+    name = str(read_settings(folder / ADAPTER_FILE).get("base_model_name_or_path") or "")
+    if is_withheld_folder(name):
+        raise refusal(name)
+    if not os.path.isdir(name):
+        refuse_withheld(name)
 
 
 def backup_model(name: str, revision: str | None, with_weights: bool) -> Path | None:

@@ -15,6 +15,7 @@ from coterie.data.pretrained.model_files import (
     download_file,
     indexed_files,
 )
+from coterie.data.pretrained.private_models import is_withheld, refuse_withheld
 from coterie.errors import JobError, quoted
 from coterie.machine.byte_ranges import LocalFile
 
@@ -35,7 +36,7 @@ class HubFile:
 
     def cached_path(self) -> Path | None:
         """Return the path of the whole file in Hugging Face's cache, or None."""
-        return cached_file(self.model, self.commit, self.name)
+        return None if is_withheld(self.model) else cached_file(self.model, self.commit, self.name)
 
     def download(self) -> Path:
         """Download the whole file into Hugging Face's cache."""
@@ -43,6 +44,8 @@ class HubFile:
 
     def is_reachable(self) -> bool:
         """Return whether the Hub soon sends this file. A firewall may silently drop requests."""
+        if is_withheld(self.model):
+            return False
         has_responded = threading.Event()
 
         def probe() -> None:
@@ -57,6 +60,7 @@ class HubFile:
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill the buffer with the bytes from `start` on, or raise JobError."""
+        refuse_withheld(self.model)
         path = self.cached_path()
         if path is not None or not self._request_with_retries(start, buffer):
             LocalFile.open(path or self.download()).read_into(start, buffer)

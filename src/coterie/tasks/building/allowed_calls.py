@@ -6,7 +6,9 @@ Without this check, whoever runs the coordinator could make an agent call any in
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Collection
+from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -14,7 +16,8 @@ from coterie.config.data_names import is_on_hub
 from coterie.config.data_paths import HUB_PERMISSION, paths_outside_root
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
-from coterie.config.user_code import called_names
+from coterie.config.project_files import is_in_project
+from coterie.config.user_code import called_names, module_files
 from coterie.errors import JobError
 from coterie.former_modules import stored_path
 from coterie.tasks.building.references import import_module
@@ -54,22 +57,50 @@ def check_calls(
     """
     if EVERY_MODULE in allowed:
         return
-    if job.script is not None and job.script.path not in shared_files:
-        raise JobError(
-            f"The job runs the script {job.script.path!r:.80}, which is not among the files that "
-            "both sides share. Do not join this run."
-        )
+    if job.script is not None:
+        _check_script(job.script.path, shared_files, job.root)
     if isinstance(job.task, LanguageModelSpec):
         _check_language_model(job.task, allowed)
     if not receives_data:
         _check_data_paths(job, allowed)
-    known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
-    refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
+    known = _KnownModules(job.root, shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
+    refused = {call: home for call in called_names(job) if (home := known.refused_in(call))}
     if refused:
         options = " ".join(f"--allow {module}" for module in dict.fromkeys(refused.values()))
         raise JobError(
             f"The job calls {', '.join(refused)}, which is not in the files that both sides share. "
             f"If you trust it, join with {options}"
+        )
+
+
+def check_entry_points(job: Job, entries: Collection[str]) -> None:
+    """Raise JobError if a job starts a file below its root that the machine's owner has not named.
+
+    Without `entries`, it may start any file that passes `check_calls`.
+    """
+    root = Path(job.root)
+    started = [root / job.script.path] if job.script else []
+    for call in called_names(job):
+        started += list(module_files(root, call.partition(":")[0]))[-1:]
+    named = {(root / entry).resolve() for entry in entries}
+    if others := [path for path in started if named and path.resolve() not in named]:
+        raise JobError(
+            f"The job runs {str(others[0])!r:.160}, which --only does not name. If that file "
+            "belongs to the job, add it with another --only."
+        )
+
+
+def _check_script(path: str, shared_files: Collection[str], root: str) -> None:
+    if path not in shared_files:
+        raise JobError(
+            f"The job runs the script {path!r:.80}, which is not among the files that both sides "
+            "share. Do not join this run."
+        )
+    # `coterie run` makes the script's folder the root.
+    if Path(path).name != path or not is_in_project(root, path):
+        raise JobError(
+            f"The job runs the script {path!r:.80}, but a run may start only a visible script "
+            f"directly in {root}. If you trust the run, join with --allow '*'"
         )
 
 
@@ -91,24 +122,28 @@ def _check_data_paths(job: Job, allowed: Collection[str]) -> None:
         )
     if paths:
         raise JobError(
-            f"The job reads {paths[0]!r:.80}, which is outside {job.root}. Keep the data in the "
-            "job's folder, or join with a --root that contains it. If you trust the run, you can "
-            "also join with --allow '*'"
+            f"The job reads {paths[0]!r:.80}, which is outside {job.root}, hidden, or in a Python "
+            "environment. Keep the data in the job's folder, or join with a --root that contains "
+            "it. If you trust the run, you can also join with --allow '*'"
         )
 
 
 class _KnownModules:
     """The modules that a job may name."""
 
-    def __init__(self, shared_files: Collection[str], prefixes: Collection[str]) -> None:
-        self._shared_files, self._prefixes = frozenset(shared_files), [*map(stored_path, prefixes)]
+    def __init__(self, root: str, shared_files: Collection[str], prefixes: Collection[str]) -> None:
+        self._root, self._prefixes = Path(root), [*map(stored_path, prefixes)]
+        # The run chooses this list, and it knows the contents of any installed package.
+        self._shared = {self._root / name for name in shared_files if is_in_project(root, name)}
 
-    def refused_in(self, call: str, job: Job) -> str:
+    def refused_in(self, call: str) -> str:
         """Return the module that forbids a call to module:function, or "" if it is allowed."""
         module, _, path = call.partition(":")
         if module != "coterie" and not self._includes(module):
             return module  # it is not even imported
-        found: Any = import_module(module, job.root)
+        found: Any = import_module(module, self._root)
+        if module != "coterie" and not self._includes(module):
+            return module  # An installed module of that name was imported instead.
         for name in path.split("."):
             found = getattr(found, name, None)  # building the task will report what is missing
             home = _home_of(found)
@@ -117,10 +152,20 @@ class _KnownModules:
         return ""
 
     def _includes(self, module: str) -> bool:
-        path = module.replace(".", "/")
-        is_shared = not self._shared_files.isdisjoint((f"{path}.py", f"{path}/__init__.py"))
         names = {module, stored_path(module)}
-        return is_shared or any(f"{n}.".startswith(f"{p}.") for n in names for p in self._prefixes)
+        is_allowed = any(f"{n}.".startswith(f"{p}.") for n in names for p in self._prefixes)
+        return is_allowed or self._is_shared(module)
+
+    def _is_shared(self, module: str) -> bool:
+        """Return whether a module and its packages are shared files, under their own names."""
+        path, files = module.replace(".", "/"), set(module_files(self._root, module))
+        own = files & {self._root / f"{path}.py", self._root / path / "__init__.py"}
+        if not own or not files <= self._shared:
+            return False
+        if module not in sys.modules:
+            return True
+        loaded = getattr(sys.modules[module], "__file__", None)
+        return loaded is not None and Path(loaded).resolve() in map(Path.resolve, own)
 
 
 def _home_of(found: Any) -> str:
