@@ -29,7 +29,10 @@ TASKS = {
     "split model": {**OWN, "blocks": "."},
 }
 SCRIPTS = {"shared batches": "python", "real ranks": "torchrun"}
-OPTIONS = ["nothing", "ship", "share", "backup", "ship share backup"]
+OPTIONS = [
+    *("nothing", "ship share backup"),
+    *(pytest.param(each, marks=pytest.mark.long) for each in ("ship", "share", "backup")),
+]
 
 
 @pytest.fixture

@@ -219,6 +219,14 @@ def test_cached_tokens_follow_the_images(models):
         before.loss(before.build(), before.fetch([0]))
 
 
+def test_a_received_example_cannot_name_a_local_image(models):
+    task = task_of(models("qwen3-vl"), [{"image": "a.png", "question": "What?", "answer": "Dots."}])
+    batch = task.fetch([0])
+    batch.data[0]["images"] = ["a.png"]
+    with pytest.raises(JobError, match="a path in place of an image"):
+        task.loss(task.build(), batch)
+
+
 def test_equal_texts_with_other_images_are_no_duplicates(models):
     records = [{"image": name, "question": "What?", "answer": "Dots."} for name in PICTURES]
     task = task_of(models("gemma3"), records)

@@ -42,6 +42,7 @@ from coterie.transport.fetch import messages
 from coterie.transport.fetch.broker import FetchBroker
 from coterie.transport.fetch.client import FetchClient
 from coterie.transport.fetch.files import block_hash
+from coterie.transport.fetch.shared_folder import OFFERS, Entries, Entry, KnownVersions
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 
 TIMEOUT_S = 120.0
@@ -195,11 +196,20 @@ class Project:
         for_files = self.services - {SAMPLES_SERVICE}
         for path in (self.root / name for name in (*PRIVATE_FILES, "net.py", "rows.csv")):
             requests += [block_hash(path.read_bytes()).encode(), str(path).encode()]
+        # A machine may claim that its script has written, linked or moved a private file.
+        claims = [
+            Entry(name=f"{name}.link" if state == "link" else name, state=state, target=name)
+            for name, state in itertools.product(PRIVATE_FILES, ("finished", "link", "moved"))
+        ]
+        ask(for_files & {OFFERS}, [Entries(entries=[each]).encode() for each in claims] * 2)
+        requests.append(KnownVersions(versions=dict.fromkeys(PRIVATE_FILES, "0")).encode())
+        requests.append(KnownVersions(versions={}).encode())
         received = ask(self.services - for_files, [*self._sample_requests()])
-        for service in sorted(for_files):  # A listing may end the offer of an earlier one.
+        for service in sorted(for_files):
             responses = ask({service}, [b"", b"{}", *requests])
             listed = set(re.findall(rb"[0-9a-f]{64}", b" ".join(responses)))
-            received += responses + ask(for_files, [*listed])
+            # Listing the run withdraws the blocks of earlier listings.
+            received += responses + ask(for_files - {messages.RUN_LISTING}, [*listed])
         return received
 
     def _sample_requests(self) -> Iterator[bytes]:

@@ -162,6 +162,9 @@ class LanguageModel:
         return (loss / num_labels for loss in self._summed_losses(model, batch.data))
 
     def _summed_losses(self, model: nn.Module, examples: Sequence[Example]) -> Iterator[Tensor]:
+        # A received example must not name a file on this machine.
+        if any(not isinstance(i, bytes) for each in examples for i in each.get("images", ())):
+            raise JobError("The run sent a path in place of an image. Do not join this run.")
         if self.limiter.limits is None and (device := device_of(model)).type != "cpu":
             self.limiter.limits = self._planned_limits(device.type)
         return summed_losses(model, examples, self.dtype, self._vision, self.limiter)
