@@ -353,3 +353,17 @@ def test_a_file_that_is_put_back_after_an_attempt_belongs_to_the_run_again(machi
     m.syncs["laptop"].files.reclaim()
     m.exchange()
     assert contents(m.desk) == contents(m.laptop) == {"best.pt": "x", "config.json": "x"}
+
+
+def test_a_file_whose_next_version_was_lost_is_outdated_until_that_arrives(machines, monkeypatch):
+    m = machines
+    m.run("laptop", "write('shard', 'old')")
+    m.send()
+    m.run("laptop", "write('shard', 'newer')")
+    m.syncs["laptop"].report()
+    with monkeypatch.context() as patch:
+        patch.setattr(script_files, "SILENCE_S", 0.0)
+        m.hub.tick()
+    assert m.hub.outdated_files() == ["shard"]
+    m.send()
+    assert m.hub.outdated_files() == []

@@ -69,6 +69,7 @@ class Attempt:
     is_restart: bool = False
     restore_from: str = "auto"
     known: tuple = ()  # the files that the agent knows from earlier attempts
+    outdated: tuple = ()
     terminates: bool = False
     began_s: float = 0.0
 
@@ -120,6 +121,7 @@ class Attempt:
         link.is_termination_requested = self.terminates
         if self.is_restart:
             origin["earlier_files"] = tuple(str(self.cwd / name) for name in self.known)
+            origin["outdated_files"] = self.outdated
             origin |= {"kept_folder": self.kept, "restore_from": self.restore_from}
         settings = SnapshotSettings(self.folder, self.every_s, self.until or {}, **origin)
         following = following_training(link, settings)

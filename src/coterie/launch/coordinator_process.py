@@ -143,6 +143,7 @@ class CoordinatorProcess:
         run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
         if isinstance(self.coordinator, RanksCoordinator):
             self.coordinator.run.exchange_files = self._hub.exchange
+            self.coordinator.run.outdated_files = self._hub.outdated_files
 
     def _is_folder_idle(self) -> bool:
         """With shared batches, only the main process sends files, so no other one is disturbed."""

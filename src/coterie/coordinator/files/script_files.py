@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from coterie.errors import CoterieError
@@ -114,6 +114,10 @@ class FolderHub:
         self.tick()
         return True
 
+    def outdated_files(self) -> list[str]:
+        """Name the files whose newest version was lost with its machine."""
+        return [name for name, each in self._files.records.all().items() if each.is_outdated]
+
     def finish(self, busy_agent: Callable[[], str]) -> None:
         """Wait until the agents have sent their last files, and name those that are missing.
 
@@ -164,6 +168,10 @@ class FolderHub:
         versions = peer.status.unsent.items()
         if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
+            for record in filter(None, map(self._files.own, unsent)):
+                if record.origin == name:
+                    with suppress(OSError):
+                        self._files.records.put(replace(record, is_outdated=True))
             self._new_notes.append(
                 f"{name} has not sent the newest version of {shared.name_files(unsent)}. Only "
                 f"{peer.status.folder} on its machine has it. To send it, join from that folder "

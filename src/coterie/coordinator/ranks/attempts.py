@@ -18,10 +18,12 @@ from coterie.planner.placement.ranks import (
     overfull,
     suggest_ranks,
 )
+from coterie.runs.folder.written_files import timestamp_ns
 from coterie.runs.log import events
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.rank_messages import RankOrder, RankSlot
 
+MAX_OUTDATED = 100  # files in an order
 EARLY_S = 30.0  # Ranks that have trained for no longer than this are cheap to start again.
 
 
@@ -118,7 +120,8 @@ def _orders(run: RanksRun, nodes: Sequence[Sequence[RankHost]]) -> dict[str, Ran
         restore_files=tuple(run.snapshot.files) if run.snapshot else (),
         restore_from=run.restore_from,
         restart_name=time.strftime(f"%Y-%m-%d-%H%M%S-attempt-{run.num_attempts}") * is_restart,
-        earlier_since_s=began_s or run.first_step_unix_s or time.time(),
+        earlier_since_s=began_s or run.first_step_unix_s or timestamp_ns() / 1e9,
+        outdated_files=tuple(run.outdated_files()[:MAX_OUTDATED]) if is_restart else (),
     )
     return {name: order.model_copy(update={"slots": tuple(own)}) for name, own in slots.items()}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
@@ -12,6 +11,7 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
 from coterie.runs.checkpoints.file_data import FileData
+from coterie.runs.folder.written_files import timestamp_ns
 from coterie.runs.limits import RecentSpeed
 from coterie.runs.log import events
 from coterie.transport.control.file_chunks import FileAssembler
@@ -71,6 +71,7 @@ class RanksRun(BaseRun):
         self.dials = Dials()
         # Given an attempt and its remote agents, it returns whether they have the script's files.
         self.exchange_files: Callable[[int, Collection[str]], bool] = lambda attempt, names: True
+        self.outdated_files: Callable[[], list[str]] = list  # see FolderHub
         self.home = ""  # the agent of rank 0
         self.rank_bytes: dict[str, int] = {}  # the peak memory of a rank, by type of device
         self.max_ranks: dict[str, int] = {}  # of agents that have run out of memory
@@ -122,7 +123,7 @@ class RanksRun(BaseRun):
         """Log the progress of rank 0, and what its first step has shown about the script."""
         if not self.has_begun:
             self.has_begun, self.training_began_s = True, self.now_s
-            self.first_step_unix_s = self.first_step_unix_s or time.time()
+            self.first_step_unix_s = self.first_step_unix_s or timestamp_ns() / 1e9
             size = progress.global_batch_size
             text = f"{size:,}" if size else f"{self.job.num_ranks} times that of one rank"
             self.say_once(events.ScriptMode(text=f"The global batch size is {text}."))

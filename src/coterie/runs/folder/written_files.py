@@ -53,6 +53,7 @@ class Record:
     reason: str = ""  # why it is withheld
     pid: int = 0  # of the process that has it open
     was_finished: bool = False  # before it was opened
+    is_outdated: bool = False  # A lost machine has a newer version.
 
 
 def stamp_of(path: str | Path) -> str:
@@ -201,12 +202,12 @@ class WrittenFiles:
         self._remembered = [each for each in self.records.all().values() if each.version]
 
     def reclaim(self) -> None:
-        """Record the remembered files that Coterie has put back after the script deleted them."""
+        """Record the remembered files that Coterie has put back after the script's set-up."""
         for record in self._remembered:
             is_back = record.state != "open" and record.stamp == stamp_of(
                 self.project / record.name
             )
-            if is_back and record.stamp and self.records.get(record.name) is None:
+            if is_back and record.stamp and self.own(record.name) is None:
                 self.records.put(new_record(record.name, record.state, record.stamp))
 
     def paths(self) -> tuple[str, ...]:

@@ -55,6 +55,7 @@ class SnapshotSettings:
     kept_folder: Path | None = None  # see KeptFiles; the run's first attempt has none
     earlier_since_s: float = 0.0  # the Unix time from which files may be results of this run
     earlier_files: tuple[str, ...] = ()  # that earlier attempts wrote below the project folder
+    outdated_files: tuple[str, ...] = ()  # relative to it; a lost machine has a newer version
 
 
 class RankLink(Protocol):

@@ -14,11 +14,12 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from coterie.machine.atomic_file import atomic_write
+from coterie.runs.folder.written_files import stamp_of
+from coterie.transport.fetch.files import extends
 
 KEPT_FOLDER = "earlier-files"
 OUTSIDE_FOLDER = ".outside"  # has the files from outside the project, named after their paths
 STARTING, TRAINING = ".starting", ".training"  # mark a folder whose attempt has not been settled
-BLOCK_BYTES = 1 << 20
 
 
 class KeptFiles:
@@ -54,7 +55,7 @@ class KeptFiles:
                         shutil.copy2(kept, partial)
                 elif only_missing:
                     continue
-                elif not path.samefile(kept):
+                elif stamp_of(path) != stamp_of(kept):
                     _overwrite(path, kept)
                 paths.append(path)
         return paths
@@ -69,7 +70,7 @@ class KeptFiles:
         """Drop the kept files whose content is still in its place, and return the other paths."""
         for kept, path in self._pairs():
             with suppress(OSError):
-                if path.samefile(kept) or _starts_with(path, kept):
+                if path.samefile(kept) or extends(path, kept):
                     kept.unlink()
         return [path for _, path in self._pairs()]
 
@@ -134,9 +135,3 @@ def _overwrite(path: Path, kept: Path) -> None:
         shutil.copyfileobj(source, target)
         target.truncate()
     shutil.copystat(kept, path)
-
-
-def _starts_with(path: Path, kept: Path) -> bool:
-    with kept.open("rb") as start, path.open("rb") as whole:
-        blocks = iter(lambda: start.read(BLOCK_BYTES), b"")
-        return all(block == whole.read(len(block)) for block in blocks)

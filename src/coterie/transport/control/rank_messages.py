@@ -118,6 +118,7 @@ class RankOrder(WireMessage):
     restore_from: RestoreFrom = "auto"
     restart_name: str = Field(default="", pattern=r"^[\w-]*$")  # "" in the run's first attempt
     earlier_since_s: float = 0.0  # see SnapshotSettings
+    outdated_files: tuple[str, ...] = ()
     num_save_requests: Count = 0
     should_terminate: bool = False  # whether the script's own handlers receive SIGTERM
     should_stop: bool = False

@@ -70,6 +70,13 @@ def block_hash(block: bytes | bytearray | memoryview) -> str:
     return hashlib.sha256(block).hexdigest()
 
 
+def extends(longer: Path, shorter: Path) -> bool:
+    """Return whether a file begins with the whole content of another."""
+    with longer.open("rb") as first, shorter.open("rb") as second:
+        blocks = iter(lambda: second.read(BLOCK_BYTES), b"")
+        return all(first.read(len(block)) == block for block in blocks)
+
+
 def link_or_copy(source: Path, target: Path) -> None:
     """Create a hard link to a file, or copy it if the file system does not allow that."""
     target.parent.mkdir(parents=True, exist_ok=True)

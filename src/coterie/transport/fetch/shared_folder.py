@@ -24,7 +24,7 @@ from coterie.runs.folder.written_files import (
     stamp_of,
     timestamp_ns,
 )
-from coterie.transport.fetch.files import BLOCK_BYTES, FileInfo, describe
+from coterie.transport.fetch.files import FileInfo, describe, extends
 from coterie.transport.fetch.messages import Message
 
 STATUS, OFFERS, UPLOADS = "script status", "script offers", "script uploads"
@@ -298,7 +298,7 @@ class SharedFolder:
         if entry.state == "link" and not self._is_written(entry.target):
             return "it is a link to a file that the run did not write"
         is_good = own is not None and own.state == "finished"
-        if entry.state == "unfinished" and is_good and content and not _extends(content, path):
+        if entry.state == "unfinished" and is_good and content and not extends(content, path):
             return "the script was interrupted while it wrote the file"
         return ""
 
@@ -394,9 +394,3 @@ def in_order(entries: Iterable[Entry]) -> Sequence[Entry]:
     """Put files before the links to them, and before the deletion of their predecessors."""
     order = {"link": 1, "deleted": 2, "missing": 2, "moved": 3}
     return sorted(entries, key=lambda entry: (order.get(entry.state, 0), entry.written_ns))
-
-
-def _extends(longer: Path, shorter: Path) -> bool:
-    with longer.open("rb") as first, shorter.open("rb") as second:
-        blocks = iter(lambda: second.read(BLOCK_BYTES), b"")
-        return all(first.read(len(block)) == block for block in blocks)

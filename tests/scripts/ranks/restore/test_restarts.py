@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.kept_files import settle_kept_files
 from tests.scripts.ranks.restore.test_follow import write_script
 from tests.support.followed_ranks import Attempt, assert_same_files
@@ -229,3 +230,18 @@ table.close()
     run = first.resumed(tmp_path / "run").succeed()
     assert_same_files(run.cwd, plain.cwd)
     assert settle_kept_files(run.kept.parent, run.cwd) == []
+
+
+def test_a_script_that_may_have_loaded_shards_of_different_steps_stops(restart):
+    run = restart(resumes(), "rank and torch.load('out/best.pt')\n", outdated=("out/best.pt",))
+    run.restore = None
+    assert "parts of different checkpoints" in run.run().reports("error")[0]
+
+
+def test_a_private_file_that_is_put_back_is_not_shared(restart):
+    run = restart(CLEARS["rmtree"])
+    (run.cwd / "out/notes.txt").write_text("private")
+    run.succeed()
+    assert (run.cwd / "out/notes.txt").read_text() == "private"
+    files = WrittenFiles(run.cwd, run.cwd / ".coterie")
+    assert (files.own("out/notes.txt"), files.own("out/best.pt").state) == (None, "finished")

@@ -96,7 +96,8 @@ class Attendant:
                 due_s = now_s + IDLE_S
 
     def _place(self, now_s: float) -> dict[str, object]:
-        frames = walk_stack(sys._current_frames().get(self._thread_id))
+        innermost_frame = sys._current_frames().get(self._thread_id)
+        frames = walk_stack(innermost_frame) if innermost_frame else ()
         modules = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
         innermost = next((each for each in modules if not each.startswith(_LOCK_MODULES)), "")
         work = self._training.num_batches + _written_bytes() // ACTIVE_BYTES

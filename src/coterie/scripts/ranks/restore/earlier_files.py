@@ -25,7 +25,7 @@ import torch
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KeptFiles
 from coterie.scripts.ranks.restore.observe import patched
-from coterie.scripts.write_watcher import is_unwatched
+from coterie.scripts.write_watcher import current_watcher, is_unwatched, unwatched
 
 MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
@@ -51,6 +51,8 @@ class EarlierFiles:
             with suppress(OSError):
                 self._known[path] = os.path.getmtime(path)
                 self.kept.keep(Path(path), may_copy=False)
+        if watcher := current_watcher():
+            watcher.files.remember()
         sys.addaudithook(self._audit)
         for owner, name, replacement in (  # These open their files in native code.
             (torch, "save", self._save),
@@ -87,12 +89,20 @@ class EarlierFiles:
         """
         self._stop_hiding()
         self._reads, has_resumed = dict(reads), bool(reads)
-        with self._unwatched():
+        with unwatched():
             if has_resumed:
-                self.kept.put_back(self._settings.earlier_since_s, only_missing=True)
+                self.put_back(self._settings.earlier_since_s, only_missing=True)
                 self.kept.prune()
             self.kept.begin_training()
         self._is_starting, self._keeps_all = False, not has_resumed
+
+    def put_back(self, since_s: float, only_missing: bool = False) -> list[Path]:
+        """Put back kept files. Only those that the run had written count as its own again."""
+        with unwatched():
+            paths = self.kept.put_back(since_s, only_missing)
+            if watcher := current_watcher():
+                watcher.files.reclaim()
+        return paths
 
     def close(self) -> None:
         """Stop watching."""
@@ -158,7 +168,7 @@ class EarlierFiles:
 
     @contextmanager
     def _unwatched(self) -> Iterator[None]:
-        """Ignore this thread's accesses. The `WriteWatcher` still records what is put back."""
+        """Ignore this thread's accesses. Unlike `unwatched`, this leaves the `WriteWatcher` on."""
         earlier, self._thread.is_unwatched = getattr(self._thread, "is_unwatched", False), True
         try:
             yield

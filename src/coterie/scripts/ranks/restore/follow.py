@@ -385,7 +385,7 @@ class _Follower:
         files.close()
         self._quiet.flush()
         peers.share(None)  # The ranks of one machine share their files.
-        restored = files.kept.put_back(catch_up.beginning.unix_time_s)
+        restored = files.put_back(catch_up.beginning.unix_time_s)
         peers.share(None)
         files.kept.discard()
         rewind_logs(catch_up.log_ends, Path(f"{files.kept.folder}-logs"))
@@ -446,7 +446,7 @@ class _Follower:
         files.close()
         if self._settings.is_restoring or isinstance(error, _Refused):
             flush_open_files()
-            files.kept.put_back(self._settings.earlier_since_s)
+            files.put_back(self._settings.earlier_since_s)
         if isinstance(error, _Refused):
             raise error.args[0] from None
         if isinstance(error, Exception) and self._settings.is_restoring and files.has_read_result:

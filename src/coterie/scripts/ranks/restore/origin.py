@@ -79,6 +79,8 @@ class Loaded:
     loop_index: int | None = None  # of the script's outermost loop
     optimizer_steps: float | None = None
     weights: str | None = None  # a digest of the model that DDP wraps
+    outdated_file: str = ""  # which it has read, although a lost machine has a newer version
+    current_file: str = ""  # another earlier file that it has read
 
 
 def check_agreement(ranks: Mapping[int, Loaded], restore_from: RestoreFrom) -> None:
@@ -86,6 +88,14 @@ def check_agreement(ranks: Mapping[int, Loaded], restore_from: RestoreFrom) -> N
     reader = next((rank for rank, each in ranks.items() if each.file), None)
     if reader is None:
         return
+    outdated = next((each.outdated_file for each in ranks.values() if each.outdated_file), "")
+    current = next((each.current_file for each in ranks.values() if each.current_file), "")
+    if outdated and current and restore_from != "script":
+        raise OwnCheckpointFailed(
+            f"The script has read {current} and {outdated}, whose newest version was lost with its "
+            "machine, so it may have loaded parts of different checkpoints. No step was taken. "
+            f"Join from that machine again and resume, or use {SCRIPT_OPTION}."
+        )
     first = ranks[reader]
     for rank, other in ranks.items():
         if _differ(first.weights, other.weights):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -29,6 +30,7 @@ class Restart:
         self.files = EarlierFiles(settings, kept_folder)
         self.is_starting = True
         self.origin = ""  # differs between attempts that have loaded different checkpoints
+        self._outdated = {os.path.abspath(each): each for each in settings.outdated_files}
         self._restore_from, self._training = settings.restore_from, training
 
     def before_first_step(self, optimizer: Optimizer, is_model_shared: bool) -> None:
@@ -40,7 +42,12 @@ class Restart:
         own = Loaded(self.files.newest_read(), outermost_index(), _count_steps(optimizer))
         if is_model_shared:
             own = replace(own, weights=self._training.weights_digest())
-        report = vars(own), self.files.newest_reads()
+        for path in (own_reads := self.files.newest_reads()):
+            if path in self._outdated:
+                own = replace(own, outdated_file=self._outdated[path])
+            elif not own.current_file:
+                own = replace(own, current_file=os.path.basename(path))
+        report = vars(own), own_reads
         found = (
             exchange("coterie/loaded", report, PATIENCE_S) if dist.is_initialized() else {0: report}
         )
