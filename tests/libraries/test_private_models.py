@@ -133,7 +133,9 @@ def test_only_the_folders_of_the_project_are_used():
         assert load("base")
         assert load(elsewhere, revision=known)
     with guarded(elsewhere):
-        assert find_folder(elsewhere, "project").is_relative_to(Path("cache").absolute())
+        received = find_folder(elsewhere, "project", with_weights=True)
+        assert received.is_relative_to(Path("cache").absolute())
+        assert load(str(received))  # A replica opens the received folder by its path.
 
 
 @pytest.mark.parametrize("base", ["org/base", ".private"])

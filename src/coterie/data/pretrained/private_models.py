@@ -21,6 +21,8 @@ SOURCE_VARIABLE = "COTERIE_MODELS_FROM"
 WITHHOLDING_VARIABLE = "COTERIE_WITHHOLDS_MODELS"  # by which an agent tells its ranks
 HUB_TIMEOUT_S = 3.0
 
+received_folders: set[Path] = set()  # whose contents the run has sent or has too
+
 
 @contextmanager
 def withholding_models() -> Iterator[None]:
@@ -51,7 +53,9 @@ def refuse_withheld(name: str) -> None:
 
 def is_withheld_folder(folder: str | Path, root: str | Path = ".") -> bool:
     """Return whether a folder exists, but the run must not choose it."""
-    return withholds_models() and os.path.isdir(folder) and not is_in_project(root, folder)
+    if not withholds_models() or Path(os.path.realpath(folder)) in received_folders:
+        return False
+    return os.path.isdir(folder) and not is_in_project(root, folder)
 
 
 def refusal(name: str, how: str = "from a folder outside this machine's project") -> JobError:

@@ -12,7 +12,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from coterie.data.pretrained.model_files import ADAPTER_FILE, names_own_code, read_settings
-from coterie.data.pretrained.private_models import is_withheld_folder, refusal, refuse_withheld
+from coterie.data.pretrained.private_models import (
+    is_withheld_folder,
+    received_folders,
+    refusal,
+    refuse_withheld,
+)
 from coterie.machine.atomic_file import atomic_write
 
 ORIGIN_FILE = ".origin.json"  # the name and revision of a model in a backup
@@ -48,6 +53,8 @@ def received_model(
     if may_run_code and ((folder := find(name, revision, False)) is None or names_own_code(folder)):
         return None
     folder = find(name, revision, with_weights)
+    if folder is not None:
+        received_folders.add(folder.resolve())
     return None if folder and may_run_code and names_own_code(folder) else folder
 
 
