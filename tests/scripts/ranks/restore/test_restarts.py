@@ -102,6 +102,23 @@ def test_a_script_that_resumes_itself_goes_on_to_coterie_s_checkpoint(restart, p
     assert_same_files(run.cwd / "out", plain / "out")
 
 
+@pytest.mark.parametrize("num_steps", [12, 15], ids=["between-epochs", "within-an-epoch"])
+def test_a_script_that_peeks_and_repeats_its_saved_epoch_gives_the_same(tmp_path, num_steps):
+    loop = """
+first = torch.load("last.pt") if os.path.exists("last.pt") else 0
+for epoch in range(first, 4):
+    next(iter(loader))
+    loader.sampler.set_epoch(epoch)
+    for batch in loader:
+        train(batch + torch.randn(3))
+    rank or torch.save(epoch, "last.pt")
+"""
+    path = write_script(tmp_path, loop)
+    plain = Attempt(tmp_path / "plain", path, is_followed=False).succeed()
+    first = Attempt(tmp_path / "first", path, until={"steps": num_steps}).succeed()
+    assert_same_files(first.resumed(tmp_path / "run").succeed().cwd, plain.cwd)
+
+
 def test_a_script_that_was_set_back_further_stays_at_its_own_checkpoint(restart):
     run = restart(resumes(), "first -= 2\n").succeed()
     assert run.reports("progress")[-1]["has_passed_over"]

@@ -141,21 +141,21 @@ class CatchUp:
         )
 
     def _count_left_out(self) -> int | None:
-        """Return by how many epochs the script has moved, if it is at most one behind the snapshot.
+        """Return the passes of the epochs that the script omits, if it is close to the snapshot.
 
-        A script that is further behind may have been set back on purpose.
+        A script that is more than an epoch behind may have been set back on purpose.
         """
         first, now, saved = self.beginning.indices, loop_indices(False), self.record.outermost_index
-        if not self._can_skip or saved is None or (len(first), len(now)) != (1, 1):
+        (key, start), target = self.beginning.source, self._target
+        is_one_loop = (len(first), len(now)) == (1, 1) and target.key == key
+        if not (self._can_skip and is_one_loop) or self._position.num_batches.keys() != {key}:
             return None
-        key, number = self.beginning.source
-        is_pass_per_epoch = self._target.name == [key, number + saved - first[0]]
-        is_one_loop = self._position.num_batches.keys() == {key}
-        return (
-            now[0] - first[0]
-            if is_pass_per_epoch and is_one_loop and 0 <= saved - now[0] <= 1
-            else None
-        )
+        numbers = sorted({*self._position.num_batches[key], target.number})  # one for each epoch
+        if saved != first[0] + len(numbers) - 1 or now[0] < first[0]:
+            return None
+        # The snapshot may have been taken in a pass that only peeks, which is over by now.
+        may_be_past = not target.num_trained and target.number != len(numbers) - 1
+        return numbers[now[0] - first[0]] - start if may_be_past <= saved - now[0] <= 1 else None
 
     def begin(self, restored: Iterable[Path], is_handed_over: bool) -> None:
         """Begin to catch up.

@@ -62,12 +62,14 @@ class Schedule:
         self.num_missed = 0 if stride else self.num_missed + 1
         self.met_s, self.met_step, self.stride = now_s, num_steps, stride or self.num_missed
 
-    def record_snapshot(self, now_s: float, cost_s: float) -> None:
+    def record_snapshot(self, now_s: float, cost_s: float, follows_script: bool = False) -> None:
         """Choose the time of the next snapshot."""
         automatic_s = max(MIN_SNAPSHOT_INTERVAL_S, cost_s / SNAPSHOT_SHARE)
         self.save_at_s = now_s + (automatic_s if self.every_s is None else self.every_s)
-        is_automatic = self.every_s is None
-        self.may_save_s = now_s + cost_s / SHARE_AFTER_SCRIPT if is_automatic else self.save_at_s
+        if self.every_s is not None:
+            self.may_save_s = self.save_at_s
+        elif follows_script:
+            self.may_save_s = now_s + cost_s / SHARE_AFTER_SCRIPT
 
 
 @dataclass
@@ -110,7 +112,7 @@ class Saver:
             start_s = time.monotonic()
             self._save(source)
             self.training.has_saved = False
-            schedule.record_snapshot(time.monotonic(), time.monotonic() - start_s)
+            schedule.record_snapshot(time.monotonic(), time.monotonic() - start_s, follows_script)
         schedule.record_meeting(time.monotonic(), num_steps, stride)
         return str(agreed_reason)
 
