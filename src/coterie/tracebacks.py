@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 import sysconfig
 import traceback
 from pathlib import Path
+from types import FrameType
 
 from coterie.errors import CoterieError, UserCodeError
 
@@ -77,12 +79,21 @@ def where_thread_stands(thread_id: int) -> str:
 
     The text looks like "train.py:12 in __getitem__". It is empty if the thread has ended.
     """
-    frame = sys._current_frames().get(thread_id)
     places = []
-    for each, line in traceback.walk_stack(frame) if frame else ():
-        distance, name = _classify(each.f_code.co_filename)
-        places.append((distance, f"{name}:{line} in {each.f_code.co_name}"))
+    for frame in _frames_of_thread(thread_id):
+        distance, name = _classify(frame.f_code.co_filename)
+        places.append((distance, f"{name}:{frame.f_lineno} in {frame.f_code.co_name}"))
     return min(places, key=lambda place: place[0], default=(0, ""))[1]
+
+
+def _frames_of_thread(thread_id: int) -> list[FrameType]:
+    """Return a thread's frames from the innermost outwards, or none if it has ended."""
+    was_collecting = gc.isenabled()
+    gc.disable()  # Before Python 3.11.9, a collection during the next call can deadlock.
+    frame = sys._current_frames().get(thread_id)
+    if was_collecting:
+        gc.enable()
+    return [each for each, _ in traceback.walk_stack(frame)] if frame else []
 
 
 def _classify(filename: str) -> tuple[int, str]:

@@ -6,6 +6,7 @@ import functools
 import io
 import re
 import signal
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
@@ -19,6 +20,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
+from coterie.coordinator import progress_watch
 from coterie.errors import CheckpointError, JobError, TrainingError
 from coterie.launch.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
@@ -370,3 +372,31 @@ def test_a_stop_during_a_checkpoint_does_not_write_it_again(tmp_path, monkeypatc
     ran.train()
     assert steps == [1]
     assert checkpoint.load(tmp_path).step == 1
+
+
+@pytest.mark.parametrize("is_in_optimizer", [False, True])
+def test_one_ctrl_c_ends_a_stuck_run(
+    is_in_optimizer: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def hang(*_: object) -> None:
+        if device_run.num_steps == 2:
+            monkeypatch.setattr(progress_watch, "TICK_S", 0.001)
+            signal.raise_signal(signal.SIGINT)
+            while True:
+                time.sleep(0.01)
+
+    monkeypatch.setattr(progress_watch.ProgressWatch, "_exit", lambda *_: None)
+    monkeypatch.setattr(progress_watch, "UNWIND_TIMEOUT_S", float("inf"))
+    device_run = solo(tmp_path, {"steps": 9}, checkpoint_every_s=600)
+    if is_in_optimizer:
+        device_run.learner.optimizer.register_step_post_hook(hang)
+    else:
+        device_run.learner.model.register_forward_hook(hang)
+    assert device_run.train().exit_code == 130
+    logged = read(tmp_path / "events.jsonl")
+    stall = next(event["text"] for event in logged if event["kind"] == "waiting")
+    assert re.search(r"Waiting for agent-0 at test_single_device.py:\d+ in hang", stall)
+    warnings = [event["text"] for event in logged if event["kind"] == "warning"]
+    assert ("cannot be resumed" in warnings[-1]) == is_in_optimizer
+    saved = [folder.name for folder in checkpoint.run_checkpoints(tmp_path)]
+    assert saved == ([] if is_in_optimizer else ["step-2"])

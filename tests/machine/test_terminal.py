@@ -36,3 +36,13 @@ def test_sighup_is_ignored_unless_the_program_handles_it(handler: signal.Handler
         assert signal.getsignal(signal.SIGHUP) == handler
     finally:
         signal.signal(signal.SIGHUP, earlier)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs an empty write to fail")
+def test_the_caller_can_print_after_a_silent_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    reader, writer = os.openpty()
+    with open(writer, "w") as stream, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", stream)
+        with outliving_terminal():
+            os.close(reader)
+        assert os.write(writer, b"result") == 6

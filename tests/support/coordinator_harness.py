@@ -71,6 +71,7 @@ class CoordinatorHarness:
         self.save_pause_s = 0.0
         self.accuracy, self.loss = 0.5, 1.0
         self.silent: set[str] = set()  # alive, but send neither heartbeats nor replies
+        self.heartbeat_fields: dict[str, dict[str, Any]] = {}
         self.computing_since_s: dict[str, float] = {}  # agents that send heartbeats only
         self.working: set[str] = set()  # silent processes that compute, as their engine sees
         self.alive: set[str] = set()
@@ -174,7 +175,8 @@ class CoordinatorHarness:
             self.now_s = now_s = min(until_s, self.now_s + step_s)
             for name in sorted(self.alive - self.silent):
                 since_s = self.computing_since_s.get(name, now_s)
-                self.send(name, messages.Heartbeat(computing_s=now_s - since_s))
+                fields = self.heartbeat_fields.get(name, {})
+                self.send(name, messages.Heartbeat(computing_s=now_s - since_s, **fields))
             self.run.membership.record_signs_of_life(self.working, now_s)
             self._call(lambda c, now_s=now_s: c.tick(now_s))
 

@@ -23,6 +23,7 @@ from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
 from coterie.llm.chat_files import file_names, saved_records
+from coterie.machine.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback
@@ -183,6 +184,7 @@ def _command_options(given: dict[str, Any]) -> FinetuneOptions:
     return FinetuneOptions(**given, changed_keys=keys, no_encrypt=no_encrypt)
 
 
+@outliving_terminal()
 def _train(
     run: Finetuning, flags: FinetuneOptions, runs: Path, show: EventCallback | None
 ) -> RunResult:

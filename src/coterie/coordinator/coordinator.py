@@ -17,7 +17,9 @@ from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.rounds.receive_files import advance_uploads
 from coterie.coordinator.rounds.regroup import replace_server
+from coterie.coordinator.rounds.schedule import expected_round_s
 from coterie.coordinator.rounds.survey_links import advance_survey
+from coterie.coordinator.stalled_agents import StalledAgents
 from coterie.coordinator.state.agents import (
     MIN_MISSED_HEARTBEATS,
     PROBED_FIELDS,
@@ -73,6 +75,8 @@ class Coordinator(BaseCoordinator[Run]):
         self._watch = FailureWatch(self.run, self.handle_loss)
         self._lifecycle = run_lifecycle(self.run)
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
+        self.stalled = StalledAgents(self.run, self.handle_loss)
+        self._num_samples = 0  # at the last tick
 
     def start(self, now_s: float) -> None:
         """Start the clock."""
@@ -84,7 +88,10 @@ class Coordinator(BaseCoordinator[Run]):
         """Handle a message from an agent or the server."""
         run, membership = self.run, self.run.membership
         run.now_s = now_s
+        self.stalled.record(name, message)
         if isinstance(message, messages.Goodbye) and not run.is_ending:
+            if run.has_sent_sigterm:
+                run.progress.finished_guests.add(name)
             self.handle_loss(name, message.reason or "it left", now_s)
         elif isinstance(message, messages.Goodbye):
             membership.members.pop(name, None)
@@ -133,7 +140,17 @@ class Coordinator(BaseCoordinator[Run]):
         advance_uploads(run)
         self._advance()
         if not run.is_done:
-            self._waits.report(now_s)
+            self._check_progress()
+
+    def _check_progress(self) -> None:
+        run, num_samples = self.run, self.run.progress.ledger.num_samples
+        if num_samples != self._num_samples:
+            self._num_samples = num_samples
+            self._waits.record_progress(run.now_s)
+        self._waits.report(run.now_s)
+        if run.has_begun and not run.is_ending:
+            self.stalled.report("", num_samples, self._waits.awaited(), expected_round_s(run))
+        self.stalled.enforce_deadline(num_samples, expected_round_s(run))
 
     # -- failures ---------------------------------------------------------------------------------
 
@@ -199,6 +216,8 @@ class Coordinator(BaseCoordinator[Run]):
 
     def _advance(self) -> None:
         """Continue the lifecycle until it has to wait."""
+        if self.run.is_abandoned:
+            return
         while not self.run.is_done and self._waits.is_over(self.run.now_s):
             try:
                 self._waits.begin(next(self._lifecycle), self.run.now_s)

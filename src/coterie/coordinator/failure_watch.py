@@ -24,6 +24,7 @@ from coterie.transport.control import messages
 ABORT_GRACE_S = 1.0  # the wait for a failure to be noticed before an aborted round is retried
 TAKEOVER_AFTER_S = 4.0  # the shortest silence after which an idle agent replaces a lone one
 STALL_S = 15.0  # without computation or transfer; it doubles each time, in case it is too short
+FORGET_STALL_FACTOR = 100  # After this many times the doubled limit, a stall is a separate one.
 
 
 class FailureWatch:
@@ -32,7 +33,7 @@ class FailureWatch:
     def __init__(self, run: Run, lose: Callable[[str, str, float], None]) -> None:
         self._run, self._lose = run, lose
         self._isolated_s = 0.0  # when no agent was last heard at all
-        self._stall_s = STALL_S
+        self._stall_s, self._stalled_s = STALL_S, 0.0
 
     def record_message(self, name: str) -> None:
         """Record a sign of life, and resynchronise an irreplaceable agent after a silence.
@@ -83,6 +84,8 @@ class FailureWatch:
         """Have the group formed again after an abort, or if it has stalled for `waited_s`."""
         run, membership = self._run, self._run.membership
         aborted_s = membership.abort_reported_at_s
+        if run.now_s > self._stalled_s + FORGET_STALL_FACTOR * self._stall_s:
+            self._stall_s = STALL_S
         if membership.is_aborted or (aborted_s is None and waited_s <= self._stall_s):
             return
         members = [each for name in membership.group.members if (each := membership.find(name))]
@@ -94,7 +97,7 @@ class FailureWatch:
         elif members and all(self._waiting_s(each) > self._stall_s + margin_s for each in members):
             text = f"no agent has computed or sent anything for {self._stall_s:.0f} s"
             run.outbox.log(events.RunWarning(text=f"The group is formed again, because {text}."))
-            self._stall_s *= 2
+            self._stall_s, self._stalled_s = 2 * self._stall_s, run.now_s
             membership.abort_reason, membership.first_to_abort = text, ""
             resolve_abort(run)
 
@@ -114,7 +117,8 @@ class FailureWatch:
             return
         elif liveness is Liveness.ALIVE:
             if self._is_blocking(name) and is_replaceable(run, name):
-                suspend(run, name, f"no progress for {detector.computing_s:.0f} s")
+                place = f" at {agent.heartbeat.place}" if agent.heartbeat.place else ""
+                suspend(run, name, f"no progress for {detector.computing_s:.0f} s{place}")
         elif is_replaceable(run, name):
             if not is_silence_harmless(run, name, detector.silence_s(run.now_s)):
                 suspend(run, name, silence)

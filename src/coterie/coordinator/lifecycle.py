@@ -83,6 +83,7 @@ def run_lifecycle(run: Run) -> Steps:
     while not is_finished:
         yield from train(run, comparisons_due)
         is_finished = yield from save_final_state(run)
+    yield from call_sigterm_handlers(run)
     yield from finish(run)
 
 
@@ -335,6 +336,16 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     if membership.is_aborted or not (run.stop_reason or run.reached_limit()):
         return False
     return results.last_saved_round >= ledger.committed  # a lost agent may have held later rounds
+
+
+def call_sigterm_handlers(run: Run) -> Steps:
+    """Give SIGTERM to the scripts of a stopped run, and a few more steps in which to notice it."""
+    plan, progress = run.planning.plan, run.progress
+    if plan is None or progress.script_end_reason or not run.send_sigterm():
+        return
+    if not run.planning.is_asynchronous:
+        issue_block(run, plan.shares)
+        yield from drain_rounds(run)
 
 
 def finish(run: Run) -> Steps:

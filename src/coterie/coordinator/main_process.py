@@ -73,4 +73,5 @@ def summary_notes(run: Run) -> list[str]:
 
 
 def _is_lost(run: Run) -> bool:
-    return run.is_ending and not run.has_final_weights(run.progress.main_agent)
+    has_left = run.has_sent_sigterm  # Its handler may have ended it, after saving.
+    return run.is_ending and not has_left and not run.has_final_weights(run.progress.main_agent)

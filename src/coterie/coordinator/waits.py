@@ -56,7 +56,7 @@ class WaitMonitor:
     def __init__(self, agents: AgentRegistry, outbox: Outbox) -> None:
         self._agents, self._outbox = agents, outbox
         self._wait = Wait(lambda: True, "the start")
-        self._began_s = 0.0
+        self._began_s = self._progress_s = self._step_s = 0.0
         self._is_reported = False
 
     def begin(self, wait: Wait, now_s: float) -> None:
@@ -71,6 +71,16 @@ class WaitMonitor:
             seconds = now_s - self._began_s
             text = f"waited {seconds:.0f} s for {self._wait.reason}"
             self._outbox.log(events.Waiting(text=text, members=[], seconds=seconds, over=True))
+
+    def record_progress(self, now_s: float) -> None:
+        """Record a step. A wait for many steps is reported only if they stop."""
+        self._step_s, self._progress_s = now_s - max(self._began_s, self._progress_s), now_s
+        if self._wait.is_group_work and not self._silent_names(now_s):
+            self.end(now_s)
+
+    def awaited(self) -> list[str]:
+        """Return the agents that the run is waiting for."""
+        return sorted(self._wait.missing())
 
     def group_work_s(self, now_s: float) -> float:
         """Return how long the run has waited for its group's work, beyond the expected time."""
@@ -90,8 +100,10 @@ class WaitMonitor:
         seconds = now_s - self._began_s
         if self._is_reported or seconds <= REPORT_SILENCE_AFTER_S:
             return
-        silent = sorted(name for name in self._wait.missing() if self._is_silent(name, now_s))
-        if not silent and seconds <= REPORT_AFTER_S + self._wait.expected_s:
+        silent = self._silent_names(now_s)
+        stalled_s = now_s - max(self._began_s, self._progress_s)
+        usual_s = max(self._wait.expected_s, 2 * self._step_s * self._wait.is_group_work)
+        if not silent and stalled_s <= REPORT_AFTER_S + usual_s:
             return
         self._is_reported = True
         note = f" (no response from {format_names(silent)})" if silent else ""
@@ -103,6 +115,9 @@ class WaitMonitor:
                 over=False,
             )
         )
+
+    def _silent_names(self, now_s: float) -> list[str]:
+        return sorted(name for name in self._wait.missing() if self._is_silent(name, now_s))
 
     def _is_silent(self, name: str, now_s: float) -> bool:
         is_connected = self._agents.find(name) is not None

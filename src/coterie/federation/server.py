@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 from coterie.config.federation import Federation
 from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.progress_watch import train_watched
 from coterie.errors import CheckpointError, TrainingError, quoted
 from coterie.federation.aggregation import FederationState
 from coterie.federation.frozen_weights import differing
@@ -18,7 +19,6 @@ from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
-from coterie.machine.signals import call_on_interrupt
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
@@ -108,16 +108,16 @@ class FederatedRun:
 
     def train(self, warning: str = "") -> RunEnd:
         """Train until a limit is reached, and send the final model to the guests."""
-        try:
-            with (
-                call_on_interrupt(self._run.interrupt),
-                initial_seed(self._job.seed),
-                repeatable(self._job.deterministic),
-            ):
+
+        def train() -> RunEnd:
+            with initial_seed(self._job.seed), repeatable(self._job.deterministic):
                 self._begin(warning)
                 with suppress(_Stopped):
                     self._run_rounds()
                 return self._finish()
+
+        try:
+            return train_watched(self._run, OWNER, train, self._save)
         except Exception as error:
             return self._fail(error)
         finally:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import suppress
 from typing import Any
@@ -9,14 +10,25 @@ from typing import Any
 from coterie.agents.profiling.links import LinkProber
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.executor import AgentTransports
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.agents.shared_data import Execute
 from coterie.errors import JoinError
+from coterie.machine.activity_meter import ActivityMeter
 from coterie.machine.addresses import address_towards
 from coterie.runs.log.event_text import printable
 from coterie.sync.collective_ops import CollectiveOp
+from coterie.tracebacks import where_thread_stands
 from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import Introduction, Membership, Reconnected, SetAside
+from coterie.transport.control.messages import (
+    MAX_PLACE_LENGTH,
+    DeliverSigterm,
+    Introduction,
+    Membership,
+    Reconnected,
+    SetAside,
+)
 
+LOOK_INTERVAL_S = 4.0  # between two looks at where an agent stands during one long operation
 WAITS = (
     effects.ReceiveMessage
     | effects.ReceiveTensor
@@ -36,6 +48,9 @@ class AgentPresence:
         self._prober = LinkProber(client.send, transports.dial, transports.measure_link)
         self._waiting_since_s: float | None = None
         self._moved_bytes, self._moved_s = 0, 0.0
+        self._thread_id, self._meter = threading.get_ident(), ActivityMeter()
+        self._effect_s = self._looked_s = time.monotonic()
+        self._seen: dict[str, str] = {}
         self._num_connections = client.num_connections
         self._intercept_others = client.intercept
         client.intercept, client.heartbeat_fields = self._intercept, self._heartbeat_fields
@@ -49,13 +64,14 @@ class AgentPresence:
         def execute_watched(effect: Any) -> Any:
             if isinstance(effect, effects.SendMessage) and isinstance(effect.message, Reconnected):
                 effect = effects.SendMessage(self._with_contact(effect.message))
+            self._effect_s = time.monotonic()
             if not isinstance(effect, WAITS):
                 return execute(effect)
             self._waiting_since_s = time.monotonic()
             try:
                 return execute(effect)
             finally:
-                self._waiting_since_s = None
+                self._waiting_since_s, self._effect_s = None, time.monotonic()
 
         return execute_watched
 
@@ -69,6 +85,9 @@ class AgentPresence:
             self._transports.introduce(message.contacts)  # Links open while the worker computes.
         if isinstance(message, Introduction):
             self._transports.introduce([message.contact])
+            return True
+        if isinstance(message, DeliverSigterm):
+            script_sigterm.deliver()
             return True
         if not isinstance(message, SetAside):
             return self._prober.intercept(message) or self._intercept_others(message)
@@ -87,4 +106,16 @@ class AgentPresence:
             self._moved_bytes, self._moved_s = moved_bytes, now_s
         since_s = self._waiting_since_s
         waiting_s = 0.0 if since_s is None else max(0.0, now_s - max(since_s, self._moved_s))
-        return {"endpoint": transports.contact, "waiting_s": waiting_s}
+        fields = {"endpoint": transports.contact, "waiting_s": waiting_s}
+        return {**fields, "handles_sigterm": script_sigterm.has_handler, **self._look(now_s)}
+
+    def _look(self, now_s: float) -> dict[str, str]:
+        """Return where the agent stands and what it does, unless it moves on or awaits others."""
+        if now_s > self._looked_s + LOOK_INTERVAL_S:
+            self._looked_s, self._seen = now_s, {"activity": self._meter.read()}
+        is_waiting = self._waiting_since_s is not None and not script_sigterm.was_delivered
+        if is_waiting or now_s < self._effect_s + LOOK_INTERVAL_S:
+            return {}
+        if "place" not in self._seen:
+            self._seen["place"] = where_thread_stands(self._thread_id)[-MAX_PLACE_LENGTH:]
+        return self._seen

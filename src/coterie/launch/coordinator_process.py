@@ -192,6 +192,8 @@ class CoordinatorProcess:
         run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
         if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
             return
+        if run.is_abandoned:
+            return
         while True:
             running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
             self._recorder.poll_requests()
@@ -342,6 +344,10 @@ class CoordinatorProcess:
         if (exit_code := self._parameter_server.take_exit_code()) is not None:
             reason = f"{describe_exit(exit_code)}; see {SERVER}.log"
             self.coordinator.handle_loss(SERVER, reason, time.monotonic())
+            num_samples = run.progress.ledger.num_samples if isinstance(run, Run) else 0
+            if num_samples > self._parameter_server.samples_at_exit:
+                self._parameter_server.samples_at_exit = num_samples
+                self._parameter_server.starts.record_progress()
             if not self._parameter_server.starts.record_exit(time.monotonic()):
                 run.fail(
                     "The parameter server failed several times in a row. Its last exit was: "
@@ -369,6 +375,8 @@ class CoordinatorProcess:
             self._next_heartbeat_s = time.monotonic() + HEARTBEAT_S
             mark_alive()
             trim_logs(self._run_folder)
+            if is_staging(self._run_folder, SAVE_TIMEOUT_S):
+                self.coordinator.run.last_saving_s = time.monotonic()
             server = {SERVER} if self._parameter_server.is_active() else set()
             active = self._agents.active_agents() | server
             self.coordinator.run.membership.record_signs_of_life(active, time.monotonic())

@@ -31,6 +31,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.log.event_text import EventCallback
 from coterie.runs.log.process_logs import COORDINATOR, append_line
+from coterie.runs.recorder import unsaved_steps_warning
 from coterie.transport.connection.listen_addresses import remember_interfaces
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
@@ -55,6 +56,7 @@ def supervise_run(
     """Start the coordinator of a run and show the run's events until it ends."""
     events_file = run_folder / EVENTS_FILE
     num_seen, ending = count_events(events_file), dict[str, dict[str, Any]]()
+    latest: dict[str, dict[str, Any]] = {}  # by kind
     has_decided = False  # before a first decision, agents hold nothing that could be lost
     coordinator = _CoordinatorSupervisor(run_folder, resume, fork_server, is_split)
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
@@ -64,6 +66,7 @@ def supervise_run(
             ):
                 num_seen = event["seq"] + 1
                 show(event)
+                latest[event["kind"]] = event
                 has_decided |= event["kind"] in ("decision", "homes", "progress")
                 has_decided &= not event.get("is_relaunch")
                 if event["kind"] == "summary" or (is_split and event["kind"] == "stopped"):
@@ -74,11 +77,19 @@ def supervise_run(
     exit_code = coordinator.popen.returncode
     if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
         exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
+    if exit_code == EXIT_INTERRUPTED and "stopped" not in latest:
+        _warn_of_unsaved_steps(run_folder, latest.get("progress", {}))
     if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED) or is_split:
         remove_keys(run_folder)  # No restart will need them.
     if exit_code == EXIT_REFUSED and (is_split or not has_decided):
         raise RunRefused(error_output)
     return _result(run_folder, exit_code, ending, error_output)
+
+
+def _warn_of_unsaved_steps(run_folder: Path, progress: dict[str, Any]) -> None:
+    saved = next(iter(checkpoint.run_checkpoints(run_folder)), None)
+    if text := unsaved_steps_warning(saved, progress.get("steps") or 0):
+        print(f"{WARNING_PREFIX}{text}", file=sys.stderr)
 
 
 def _result(
@@ -114,6 +125,7 @@ class _CoordinatorSupervisor:
         self._fork_server, self._is_split = fork_server, is_split
         self._earlier_checkpoints = checkpoint.run_checkpoints(run_folder)
         self._run_folder, self._resume = run_folder, resume
+        self._saved_at_exit = self._earlier_checkpoints
         self._remaining_signals = iter(STOP_SIGNALS)
         self.is_stop_requested = False
         self._starts = RestartCounter(time.monotonic())
@@ -164,6 +176,9 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run, and return whether it did."""
+        if (saved := checkpoint.run_checkpoints(self._run_folder)) != self._saved_at_exit:
+            self._saved_at_exit = saved
+            self._starts.record_progress()
         may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
         if not may_restart:
             return False

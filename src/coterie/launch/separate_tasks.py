@@ -17,12 +17,12 @@ from coterie.agents.runtime import effects
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
+from coterie.coordinator.progress_watch import train_watched
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import Outbox
 from coterie.errors import CoterieError
 from coterie.knowledge.update_store import MemoryUpdateStore
 from coterie.machine.resources import granted_cores, memory_available_bytes
-from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import best_device, device_time_s
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs.checkpoints import checkpoint
@@ -67,20 +67,29 @@ def train_separate_tasks(
         engine = SeparateTasksEngine(job, agent_names, record, setups, compute_cost, resume)
     except CoterieError as error:
         raise RunRefused(str(error)) from None
-    with call_on_interrupt(run.interrupt):
-        start = events.Run(agents=len(agent_names), batch=job.batch, until=job.until)
+    start = events.Run(agents=len(agent_names), batch=job.batch, until=job.until)
+    state = engine.coordinator.run
+
+    def train() -> RunEnd:
         run.start(start, saved, resume_point.skipped_warning if resume_point else "")
-        if job.knowledge is not None and job.knowledge.store:
-            run.warn(
-                "A single agent shares knowledge within its own process and does not use "
-                f"{job.knowledge.store}. Remove `knowledge.store` from the job, or use two agents."
-            )
-        state = engine.run().run
-        end = run.finish(state.stop_reason or state.reached_limit(), state.summary(), state.failure)
+        _warn_of_unused_store(job, run)
+        engine.run()
+        reason = state.stop_reason or state.reached_limit()
+        return run.finish(reason, state.summary(), state.failure)
+
+    end = train_watched(run, agent_names[0], train, engine.save_sent_states)
     save_graph(run.folder)
     if state.failure and state.failure_traceback:
         end.summary["error"] += f"\n{state.failure_traceback}"
     return end
+
+
+def _warn_of_unused_store(job: Job, run: RunRecorder) -> None:
+    if job.knowledge is not None and job.knowledge.store:
+        run.warn(
+            "A single agent shares knowledge within its own process and does not use "
+            f"{job.knowledge.store}. Remove `knowledge.store` from the job, or use two agents."
+        )
 
 
 @dataclass
@@ -132,6 +141,11 @@ class SeparateTasksEngine:
     def stop(self, reason: str) -> None:
         """Save and stop before the next computation. This never interrupts a decision."""
         self._stop_reason = reason
+
+    def save_sent_states(self) -> None:
+        """Save the last states that the tasks have sent, without waiting for newer ones."""
+        self.coordinator.run.add_checkpoint()
+        self._flush()
 
     def run(self) -> SeparateCoordinator:
         """Run until the end, and return the coordinator in its final state."""

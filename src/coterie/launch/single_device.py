@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 
 import psutil
 import torch
@@ -12,7 +13,7 @@ import torch
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.job import Job
 from coterie.coordinator.message_handlers import failure_text
-from coterie.machine.signals import call_on_interrupt
+from coterie.coordinator.progress_watch import train_watched
 from coterie.machine.torch_device import best_device
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.runs.checkpoints import checkpoint
@@ -83,7 +84,11 @@ class SingleDeviceRun:
             num_steps=math.ceil(self._record.num_train / self.job.batch),
         )
         self._log_start(warning)
-        with call_on_interrupt(run.interrupt), repeatable(self.job.deterministic):
+        return train_watched(run, AGENT_NAME, partial(self._train, began_cpu_s), self._rescue)
+
+    def _train(self, began_cpu_s: float) -> RunEnd:
+        run = self.run
+        with repeatable(self.job.deterministic):
             while not self._stop_reason():
                 self._train_epoch()
         is_scored = self._record.is_evaluated or run.is_interrupted
@@ -217,8 +222,17 @@ class SingleDeviceRun:
 
     def fail_by(self, error: Exception) -> RunEnd:
         """Save the run, and end it with an exception that the user's code has raised."""
+        self._save_steps()
+        raised = with_fitting_batch(describe_raised(error), error, self.learner, self.job.batch)
+        return self.run.fail(failure_text(self.job, AGENT_NAME, raised))
+
+    def _save_steps(self) -> None:
+        """Save the steps that were complete when an exception was raised."""
         if self.num_steps > self._last_saved_step:
             self._record.num_steps = self.num_steps  # A scheduler fails after its step is taken.
             self._save()
-        raised = with_fitting_batch(describe_raised(error), error, self.learner, self.job.batch)
-        return self.run.fail(failure_text(self.job, AGENT_NAME, raised))
+
+    def _rescue(self) -> None:
+        if not self.learner.is_updating:
+            self._save_steps()
+        self._log_progress()

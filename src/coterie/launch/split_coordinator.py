@@ -8,16 +8,19 @@ import signal
 import time
 from collections import Counter
 from pathlib import Path
+from threading import Event
 
 from coterie.config.job import Job, load_job
 from coterie.coordinator.files.backup import BackupProvider
 from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.progress_watch import ProgressWatch
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import CoterieError, JobError
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
 from coterie.launch.split_restart import BeforeCrash
 from coterie.launch.split_run import SplitLoop
+from coterie.launch.split_stalls import SplitStalls
 from coterie.llm.post_training.user_process import RewardError
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
 from coterie.runs.folder.find_run import EVENTS_FILE
@@ -58,8 +61,10 @@ def train_split(
             raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
         coordinator = _Coordinator(job, run, loop)
         previous_handler = signal.signal(GRACEFUL_STOP_SIGNAL, lambda *_: coordinator.stop())
+        # The coordinator's own loop calls the user's dataset.
+        watch = ProgressWatch(run, "the coordinator", loop.save_snapshot, Event())
         try:
-            return asyncio.run(coordinator.run())
+            return watch.call(lambda: asyncio.run(coordinator.run()))
         finally:
             coordinator.close()
             signal.signal(GRACEFUL_STOP_SIGNAL, previous_handler)
@@ -86,6 +91,7 @@ class _Coordinator:
 
     async def run(self) -> RunEnd:
         run, training, failure = self._run, asyncio.create_task(self._train()), ""
+        stalls = SplitStalls(run)
         while not training.done():
             mark_alive()
             run.poll_requests()
@@ -95,6 +101,9 @@ class _Coordinator:
                 self._backup.tick()
             failure = self._check_ray()
             if failure or (run.is_interrupted and not self._loop.can_save):
+                break
+            is_training = self._loop.has_begun and not self._loop.has_ended
+            if self._pool and is_training and stalls.check(self._pool, self._loop.num_steps):
                 break
             await asyncio.wait([training], timeout=REQUEST_INTERVAL_S)
         training.cancel()

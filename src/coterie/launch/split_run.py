@@ -85,6 +85,11 @@ class SplitLoop:
         return state
 
     @property
+    def num_steps(self) -> int:
+        """The steps of the whole run."""
+        return self._record.num_steps
+
+    @property
     def can_save(self) -> bool:
         """Whether the current state can be saved without waiting for agents to load it."""
         return self.has_begun and self._learner.is_ready

@@ -28,6 +28,7 @@ from coterie.errors import JobError
 from coterie.former_modules import stored_path
 from coterie.launch.choose_trainer import is_in_process, launch
 from coterie.launch.result import RunResult
+from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_device import best_device
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
@@ -161,6 +162,7 @@ def train(
     return start_with_options("coterie.train", start, options)
 
 
+@outliving_terminal()
 def start_with_options(
     function: str,
     start: Callable[[Path, Path | None, EventCallback], RunResult],

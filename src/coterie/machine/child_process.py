@@ -21,6 +21,7 @@ RELAUNCH_KEY_VARIABLE = "COTERIE_RELAUNCH_KEY"  # Unlike a command line, it is p
 NO_PID = 0  # no process has this number
 MAX_RESTARTS = 3  # in a row, each soon after a start
 STABLE_AFTER_S = 30.0  # a process that ran for longer did not fail to start
+RETRY_AFTER_S = 600.0  # for an agent that has used up its restarts, since the cause may pass
 POLL_S = 0.01
 LOG_TAIL_BYTES = 4096  # in which the last line of a log is looked for
 
@@ -125,6 +126,10 @@ class RestartCounter:
         if now_s - self.started_s > STABLE_AFTER_S:
             self.num_starts = 1
         return self.num_starts <= MAX_RESTARTS
+
+    def record_progress(self) -> None:
+        """Record that the work has got further, so that earlier exits were separate failures."""
+        self.num_starts = min(self.num_starts, 1)
 
     def record_start(self, now_s: float) -> None:
         self.started_s, self.num_starts = now_s, self.num_starts + 1

@@ -14,37 +14,47 @@ from contextlib import contextmanager
 GRACEFUL_STOP_SIGNAL: int = getattr(signal, "SIGBREAK", signal.SIGTERM)
 
 
-SAVING_TEXT = "Saving a checkpoint. Press Ctrl-C again to stop without saving."
+# Whether a checkpoint can be saved is not yet known when this is printed.
+STOPPING_TEXT = "Stopping the run. Press Ctrl-C again to stop without saving."
 
 
 @contextmanager
-def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[None]:
+def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[threading.Event]:
     """Call a function on Ctrl-C and SIGTERM, and acknowledge the first signal immediately.
 
     A repeated SIGTERM is ignored: a scheduler and a wrapper script may each send one, and the
-    second would stop the run without saving. Only the main thread can receive signals.
+    second would stop the run without saving. Only the main thread can receive signals. The
+    yielded event is set at once, whereas the function waits for the end of a call of C code.
     """
+    signalled = threading.Event()
     if threading.current_thread() is not threading.main_thread():
-        yield
+        yield signalled
         return
-    with _answered(signal.SIGINT, signal.SIGTERM), _handled(on_interrupt):
-        yield
+    with _answered(signalled, signal.SIGINT, signal.SIGTERM), _handled(on_interrupt):
+        yield signalled
+
+
+def signal_main_thread(number: signal.Signals) -> None:
+    """Have the main thread handle a signal, and wake it from a wait where that is possible."""
+    if hasattr(signal, "pthread_kill"):
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+    else:
+        signal.raise_signal(number)
 
 
 @contextmanager
-def _answered(*numbers: int) -> Iterator[None]:
+def _answered(signalled: threading.Event, *numbers: int) -> Iterator[None]:
     """Print a notice when a signal arrives, even if the main thread is in a long call."""
     read_fd, write_fd = os.pipe()
     if os.name == "posix":
         os.set_blocking(write_fd, False)
 
     def answer() -> None:
-        has_answered = False
         with open(read_fd, "rb", buffering=0) as reader:
             while received := reader.read(1):  # to the end, as a closed pipe would break others
-                if received[0] in numbers and not has_answered:
-                    print(SAVING_TEXT, file=sys.stderr, flush=True)
-                    has_answered = True
+                if received[0] in numbers and not signalled.is_set():
+                    signalled.set()
+                    print(f"{STOPPING_TEXT}\n", end="", file=sys.stderr, flush=True)
 
     threading.Thread(target=answer, daemon=True).start()
     previous = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)

@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 # Windows reports a broken pipe as EINVAL.
@@ -35,6 +35,7 @@ def outliving_terminal() -> Iterator[None]:
             if isinstance(file, io.FileIO) and "write" not in vars(file):
                 _discard_once_closed(file)
                 stack.callback(vars(file).pop, "write", None)
+                stack.callback(_probe, file)
         yield
 
 
@@ -53,3 +54,9 @@ def _discard_once_closed(file: io.FileIO) -> None:
         return plain_write(data)
 
     vars(file)["write"] = write
+
+
+def _probe(file: io.FileIO) -> None:
+    """Find a closed terminal that nothing has written to, so that the caller can still print."""
+    with suppress(OSError, ValueError):
+        file.write(b"")

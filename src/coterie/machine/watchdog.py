@@ -33,6 +33,11 @@ class Watchdog:
     _running_s: float = 0.0
     _silent_s: float = 0.0
 
+    @property
+    def is_in_call(self) -> bool:
+        """Whether a call has begun and not ended."""
+        return self._call is not None
+
     def begin(self, size: int) -> None:
         """Record the start of a call whose inputs have `size` values."""
         self._call = (size,)

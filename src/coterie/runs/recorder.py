@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -101,6 +102,9 @@ class RunRecorder:
         self._last_written: Path | None = None
         self._best_value: float | None = None
         self._next_poll_s = -math.inf
+        self.num_polls = 0  # It shows another thread that the run's loop is not stuck.
+        self._num_steps = 0  # in the last `progress` event
+        self._log_lock = threading.RLock()  # That thread reports a stall.
         self.start_clock()
 
     def __enter__(self) -> Self:
@@ -143,7 +147,10 @@ class RunRecorder:
 
     def write(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Log and show an event that has already been split into its kind and fields."""
-        stored = self._log.write(kind, **fields)
+        with self._log_lock:
+            stored = self._log.write(kind, **fields)
+        if kind == "progress":
+            self._num_steps = fields.get("steps") or 0
         self.show(stored)
         return stored
 
@@ -187,6 +194,7 @@ class RunRecorder:
 
     def poll_requests(self) -> None:
         """Check the run folder for save and stop requests. Frequent calls are cheap."""
+        self.num_polls += 1
         if (now_s := time.monotonic()) < self._next_poll_s:
             return
         self._next_poll_s = now_s + REQUEST_INTERVAL_S
@@ -254,7 +262,8 @@ class RunRecorder:
         self._log_checkpoints(wait)
         for event in self._writer.take_best_events(wait):
             self.log(event)
-        self._log.flush()
+        with self._log_lock:
+            self._log.flush()
 
     def _log_checkpoints(self, wait: bool, is_logged: bool = True) -> None:
         for written in self._writer.take_finished(wait):
@@ -329,6 +338,8 @@ class RunRecorder:
         if self.write_error and not failure:
             failure = self.write_error
             self.log(events.Error(text=failure))
+        if reason == INTERRUPTED and (text := unsaved_steps_warning(saved, self._num_steps)):
+            self.warn(text)
         if summary is not None:
             weights = weights_summary(self._job, self.folder, saved) if self._job else {}
             path = str(saved) if saved else None
@@ -347,6 +358,23 @@ class RunRecorder:
         """Log an error, and end the run with it."""
         self.log(events.Error(text=_with_checkpoint(failure, self.newest_checkpoint())))
         return self.finish("", failure=failure)
+
+
+def unsaved_steps_warning(saved: Path | None, num_steps: int) -> str:
+    """Say what an interrupted run has not saved, or return "" if it has saved all its steps.
+
+    >>> unsaved_steps_warning(Path("step-40"), 40), unsaved_steps_warning(None, 0)
+    ('', '')
+    >>> unsaved_steps_warning(Path("step-40"), 52)
+    'The run has reached step 52, but its newest checkpoint is from step 40.'
+    """
+    if saved is None:
+        return "The run has saved no checkpoint, so it cannot be resumed." if num_steps else ""
+    step = saved.name.removeprefix("step-")
+    if not step.isdecimal() or int(step) >= num_steps:
+        return ""
+    reached = f"The run has reached step {num_steps:,}"
+    return f"{reached}, but its newest checkpoint is from step {int(step):,}."
 
 
 def _with_checkpoint(failure: str, saved: Path | None) -> str:

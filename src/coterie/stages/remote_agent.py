@@ -42,6 +42,7 @@ class RemoteAgent:
     offers: Offers = field(default_factory=Offers)  # the weights that it may fetch
     link: LinkEstimate | None = None  # to the coordinator, once it has been measured
     open_tickets: set[int] = field(default_factory=set)  # of outputs that it sends or awaits
+    num_responses: int = 0  # to commands, by which a coordinator sees that it gets further
 
     @property
     def window_bytes(self) -> int:
@@ -66,7 +67,9 @@ class RemoteAgent:
             StageFailed: If the command has raised an exception.
         """
         header = [name, priority, *(tickets or ())]
-        return Message.from_frames(await self._call(header, (request or Message()).frames()))
+        frames = await self._call(header, (request or Message()).frames())
+        self.num_responses += 1
+        return Message.from_frames(frames)
 
     async def call_link(
         self, name: str, frames: Sequence[Any] = (), **values: Any

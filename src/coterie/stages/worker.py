@@ -25,12 +25,14 @@ from typing import Any, TypeVar
 import torch
 
 from coterie.errors import CoterieError, JobError, quoted
+from coterie.machine.activity_meter import ActivityMeter
 from coterie.machine.device_failure import has_device_failed
 from coterie.machine.throttle import DutyCycle
 from coterie.machine.torch_device import is_out_of_memory
 from coterie.machine.watchdog import CHECK_S, Watchdog, cpu_clock
 from coterie.stages.link_service import LinkService, Peers
 from coterie.stages.wire import CREATE, FORWARDED, LINK, REPLICA, Message, Tickets, without_tensors
+from coterie.tracebacks import where_thread_stands
 
 _LOGGER = logging.getLogger("coterie.stages")
 
@@ -82,8 +84,9 @@ class StageWorker:
         self._thread = ThreadPoolExecutor(
             1, "stage", _set_up_thread, (torch.get_num_threads(), torch.device(context.device))
         )
-        thread_id = self._thread.submit(threading.get_ident).result()
-        self._watchdog = Watchdog(MIN_SILENCE_S, cpu_clock(thread_id))
+        self._thread_id = self._thread.submit(threading.get_ident).result()
+        self._watchdog = Watchdog(MIN_SILENCE_S, cpu_clock(self._thread_id))
+        self._meter = ActivityMeter()
 
     def watch(self, on_hang: Callable[[], object]) -> None:
         """Call `on_hang` from another thread once this agent hangs, which its connection hides."""
@@ -123,6 +126,9 @@ class StageWorker:
             return [*await self.services[REPLICA].respond(frames[1:])]
         name, argument, *tickets = json.loads(bytes(frames[0]))
         try:
+            if name == f"{LINK}where":
+                place = where_thread_stands(self._thread_id) if self._watchdog.is_in_call else ""
+                return [b"", json.dumps([place, self._meter.read()]).encode()]
             if name.startswith(LINK):
                 return [b"", *await self._links.run(name.removeprefix(LINK), argument, frames[1:])]
             if tickets:

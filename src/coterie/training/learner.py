@@ -96,6 +96,8 @@ class LearnerSetup:
 class ModelLearner:
     """A model that is trained with its own torch optimizer."""
 
+    is_updating = False  # whether `step` may have changed only some of the weights so far
+
     def __init__(self, setup: LearnerSetup, frozen_of: nn.Module | None = None) -> None:
         own_loop = setup.user_loop
         with initial_seed(setup.seed):  # every agent starts from the same weights
@@ -256,11 +258,13 @@ class ModelLearner:
             self._finish_gradient()
             if global_params_N is not None:
                 self.trained.add_proximal_gradient(proximal_mu, global_params_N)
+            self.is_updating = True
             return losses[-1]
 
         with self.random_state:
             for batch in self._batches(indices):
                 step_with_closure(self.optimizer, functools.partial(closure, batch))
+                self.is_updating = False
         self._add_stated_weight()
         if is_counted:
             self.count_step()

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import EXIT_TERMINATED
 from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import LeaveRequest
@@ -36,6 +37,7 @@ def leave_on_sigterm(client: ControlClient) -> None:
     def leave() -> None:
         wait_for_dismissal(client)
         try:
+            script_sigterm.deliver_and_wait()
             for finish in before_leaving:
                 finish()
         finally:
@@ -48,6 +50,7 @@ def leave_on_sigterm(client: ControlClient) -> None:
             threading.Thread(target=leave, daemon=True).start()
 
     signal.signal(signal.SIGTERM, on_signal)
+    script_sigterm.agent_handler = on_signal
     protect_forked_children()
 
 

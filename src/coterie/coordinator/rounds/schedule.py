@@ -26,6 +26,8 @@ from coterie.transport.control import messages
 from coterie.world import World
 
 BLOCK_S = 0.3
+MAX_BLOCK_OVERRUN = 4  # A run can stop only after a block, so that must not last much longer.
+UNTIMED_ROUNDS = 4  # in the block of a script whose rounds have not been measured yet
 TIMED_BLOCK_S = 2.0  # Agents balance timed rounds by themselves, but only within a block.
 MIN_TIMED_ROUNDS = 3  # in a block
 LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one ends
@@ -120,6 +122,10 @@ def _block_size(run: Run) -> tuple[int, int]:
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
     num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
+    if run.job.script is not None:  # Its plan knows the model's time, but not that of its loop.
+        measured_s = run.measurements.throughput.median_round_s()
+        most = math.ceil(MAX_BLOCK_OVERRUN * block_s / measured_s) if measured_s else UNTIMED_ROUNDS
+        num_rounds = min(num_rounds, most)
     num_issued, limit = run.progress.ledger.num_issued_steps, run.job.until.get("steps", math.inf)
     # A round ends with a script's last step, so that the script saves synchronised weights.
     stated = (each.ready.max_steps for each in run.membership.members.values() if each.ready)
@@ -257,14 +263,20 @@ def request_reports(run: Run) -> Wait:
 
 
 def _wait_for_rounds(run: Run, condition: Callable[[], bool], last_round: int) -> Wait:
-    plan, reported = run.planning.plan, run.progress.reported_rounds
+    reported = run.progress.reported_rounds
     return Wait(
         condition,
         "agents to finish their rounds",
         lambda: [n for n in run.membership.group.members if reported.get(n, 0) < last_round],
-        expected_s=STUCK_ROUNDS * plan.round_s if plan else 0.0,
+        expected_s=STUCK_ROUNDS * expected_round_s(run),
         is_group_work=True,
     )
+
+
+def expected_round_s(run: Run) -> float:
+    """Return the planned duration of a round, or the measured one if that is longer."""
+    plan = run.planning.plan
+    return max(plan.round_s, run.measurements.throughput.median_round_s()) if plan else 0.0
 
 
 def max_epochs(run: Run) -> float:
@@ -334,7 +346,7 @@ def keep_members_busy(run: Run, is_done: Callable[[], bool] = lambda: False) -> 
         lambda: run.is_interrupted or len(ledger.issued) < num_issued or is_done(),
         "an agent to finish a round",
         lambda: {name for issued in ledger.issued.values() for name in issued.leases},
-        expected_s=STUCK_ROUNDS * run.planning.plan.round_s if run.planning.plan else 0.0,
+        expected_s=STUCK_ROUNDS * expected_round_s(run),
         is_group_work=True,
     )
 

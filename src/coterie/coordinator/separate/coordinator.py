@@ -17,6 +17,7 @@ from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.plaintext import warn_of_kafka
 from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
+from coterie.coordinator.stalled_agents import StalledAgents
 from coterie.coordinator.state.agents import ABSENCE_LIMIT_S, AgentRecord, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.waits import Wait, WaitMonitor
@@ -69,6 +70,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         self._last_progress_s = self._ending_since_s = self._last_saved_s = 0.0
         self._has_unsaved_state = self._is_deserted = False
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
+        self.stalled = StalledAgents(self.run, self.handle_loss)
         self._identity_queries = IdentityQueries()
         if resume is not None:
             for learner in self.run.learners.values():
@@ -100,6 +102,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             if self._identity_queries.is_due(name, now_s):  # it was given up, but is alive
                 run.outbox.send(name, messages.WhoAreYou())
             return
+        self.stalled.record(name, message)
         is_routine = self._is_routine(message)
         self._handle_message(name, message)
         if not is_routine:
@@ -181,6 +184,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         if not run.is_grouped:
             self._update_groups()
         self._placement.check()
+        self._check_progress()
         self._advance()
         is_training = run.has_begun and not run.is_ending
         if run.is_done or (is_training and run.capabilities):
@@ -190,6 +194,17 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             if is_training:
                 self._await_any_agent()
             self._waits.report(now_s)
+
+    def _check_progress(self) -> None:
+        """Watch each agent by itself, because the others train on while one is stuck."""
+        run, learners = self.run, self.run.learners.values()
+        for name, agent in run.membership.members.items() if run.has_begun else ():
+            num_steps = sum(each.num_steps for each in learners if each.agent == name)
+            is_waiting = not agent.heartbeat.place
+            self.stalled.report(name, (num_steps, is_waiting and run.now_s), [name])
+        self.stalled.enforce_deadline(len(run.membership.members))
+        if run.is_abandoned:
+            run.add_checkpoint()
 
     def _await_any_agent(self) -> None:
         run = self.run

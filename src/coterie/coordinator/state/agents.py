@@ -59,6 +59,7 @@ class AgentRecord:
     is_outdated: bool = False  # its reports are ignored until it has joined the group again
     num_connections: int = 1  # from its last heartbeat; 0 if that is not known yet
     waiting_s: float = 0.0  # see Heartbeat
+    heartbeat: Heartbeat = field(default_factory=Heartbeat)  # the last one
 
     def has_moved(self, heartbeat: Heartbeat) -> bool:
         """Return whether a heartbeat shows another address than the known one."""

@@ -13,7 +13,7 @@ from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
 from coterie.runs.checkpoints.file_data import FileData
 from coterie.runs.checkpoints.staged_files import StagedFile, adopt
-from coterie.runs.limits import Limits
+from coterie.runs.limits import INTERRUPTED, Limits
 from coterie.runs.log import events
 from coterie.runs.log.events import Offence, Record, RunWarning
 from coterie.transport.control import messages
@@ -43,6 +43,9 @@ class BaseRun:
         self.is_model_lost = False  # no living agent holds the trained model
         self.is_auto_resumed = False  # the run has restarted by itself after losing the model
         self.is_ending = False  # all agents were asked to stop
+        self.last_saving_s = 0.0  # when an agent last sent or wrote a part of its state
+        self.has_sent_sigterm = False  # to the handlers of scripts; no checkpoint may follow
+        self.is_abandoned = False  # it has ended without waiting for stuck agents
         self.is_done = False
 
     def is_remote(self, name: str) -> bool:
@@ -92,6 +95,17 @@ class BaseRun:
         """Send a message to every connected agent, and to the server."""
         for name in self.membership.connected_names:
             self.outbox.send(name, message)
+
+    def send_sigterm(self) -> bool:
+        """Call the handlers of an interrupted run's scripts, and return whether there are any."""
+        members = self.membership.members
+        names = [name for name, each in members.items() if each.heartbeat.handles_sigterm]
+        if self.has_sent_sigterm or self.stop_reason != INTERRUPTED or not names:
+            return False
+        self.has_sent_sigterm = True
+        for name in names:
+            self.outbox.send(name, messages.DeliverSigterm())
+        return True
 
     def fail(self, reason: str) -> None:
         """End the run at once. Earlier checkpoints are kept."""

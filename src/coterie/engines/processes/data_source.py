@@ -74,6 +74,7 @@ class DataSourceProcess:
         with suppress(OSError):
             write_message(popen.stdin, request)
             if response := read_message(popen.stdout):
+                self._starts.record_progress()
                 return response
         with suppress(OSError), popen:  # This closes its pipes.
             kill_and_wait(popen)

@@ -27,6 +27,7 @@ from coterie.machine.child_process import (
     EXIT_DONE,
     EXIT_RELAUNCH,
     NO_PID,
+    RETRY_AFTER_S,
     AdoptedProcess,
     ProcessHandle,
     RestartCounter,
@@ -206,8 +207,9 @@ class LocalAgents(AgentSupervisor):
                     continue
                 process.restart_at_s = float("inf")
                 may_restart = process.starts.record_exit(time.monotonic())
-                if may_restart and exit_code not in (EXIT_DONE, EXIT_REFUSED):
-                    process.restart_at_s = now_s + (0.0 if self.spares else restart_after_s)
+                if exit_code not in (EXIT_DONE, EXIT_REFUSED):
+                    delay_s = 0.0 if self.spares else restart_after_s
+                    process.restart_at_s = now_s + (delay_s if may_restart else RETRY_AFTER_S)
                 log = self._log_path(name)
                 last_line = last_log_line(log) if exit_code > 0 else ""
                 reason = describe_exit(exit_code) + (f": {last_line}" if last_line else "")
@@ -270,6 +272,7 @@ class ServerProcess:
     launcher_pid: int
     popen: ProcessHandle | None = None  # None before the start and after the end
     starts: RestartCounter = field(default_factory=lambda: RestartCounter(0.0, num_starts=0))
+    samples_at_exit: int = 0  # that the run had trained when a server last ended
     activity: ActivityMonitor = field(default_factory=ActivityMonitor)
     fork_server: ForkServer | None = None
 

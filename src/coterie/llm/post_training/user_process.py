@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,10 @@ from coterie.errors import JobError, UserCodeError
 from coterie.llm.post_training.user_code import UserCode
 from coterie.machine.child_process import describe_exit
 from coterie.machine.parent_process import die_with_parent
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.tracebacks import where_thread_stands
+
+FIRST_REPORT_S = 30.0
 
 
 class RewardError(UserCodeError):
@@ -77,6 +82,30 @@ class UserProcess:
                 pipe.close()
 
 
+class _SlowCalls:
+    """Warns of a call that takes far longer than all earlier ones, and says where it stands."""
+
+    def __init__(self) -> None:
+        self._began_s: float | None = None
+        self._limit_s, self._thread_id = FIRST_REPORT_S, threading.get_ident()
+        threading.Thread(target=self._watch, daemon=True).start()
+
+    def __enter__(self) -> None:
+        self._began_s = time.monotonic()
+
+    def __exit__(self, *error: object) -> None:
+        self._began_s = None
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(1.0)
+            began_s = self._began_s
+            if began_s is not None and (seconds := time.monotonic() - began_s) > self._limit_s:
+                self._limit_s, place = 2 * seconds, where_thread_stands(self._thread_id)
+                text = f"Waiting for the rewards and tools at {place}, for {seconds:.0f} s so far."
+                print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
+
+
 def main(parent_pid: int) -> None:
     """Respond to requests until the parent closes the pipe."""
     die_with_parent(parent_pid)
@@ -86,13 +115,15 @@ def main(parent_pid: int) -> None:
     # A forked worker that kept the pipe open would hide a crash of this process.
     os.register_at_fork(after_in_child=partial(os.dup2, 2, responses.fileno(), inheritable=False))
     code: UserCode | None = None
+    watching = _SlowCalls()
     for method, arguments in map(json.loads, requests):
         error, result = "", None
         try:
             if code is None:
                 code = UserCode(*arguments)
             else:
-                result = getattr(code, method)(*arguments)
+                with watching:
+                    result = getattr(code, method)(*arguments)
         except JobError as failure:
             error = str(failure)
         sys.stdout.flush()

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from coterie.agents.runtime.raised_error import AgentFailed, AgentRefused
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.installed import install_advice
 from coterie.config.user_code import shipped_code_advice
@@ -39,7 +42,10 @@ def run_script(context: ScriptContext) -> str:
         with prints.forwarded(), agent.running():
             _execute_script(context, agent)
         write_all(1, f"{RETURNED_LINE}\n".encode())  # The script may have closed `sys.stdout`.
-        agent.end()
+        if script_sigterm.was_delivered:
+            context.send(Goodbye())
+        else:
+            agent.end()
     except AgentFailed:
         raise
     except CoterieError as error:
@@ -112,6 +118,7 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
     path = script.locate(job.root)
     try:
         with (
+            _ending_after_sigterm(agent),
             as_main(path, script.args),
             repeatable(job.deterministic),
             adapters_installed(agent, path, context),
@@ -120,3 +127,16 @@ def _execute_script(context: ScriptContext, agent: GroupAgent) -> None:
     except SystemExit as end:
         if end.code or not agent.has_begun():
             raise
+
+
+@contextmanager
+def _ending_after_sigterm(agent: GroupAgent) -> Iterator[None]:
+    """Let a script end in any way once it has had SIGTERM, because the run is over by then."""
+    try:
+        yield
+    except BaseException as error:
+        if not script_sigterm.was_delivered:
+            raise
+        if isinstance(error, Exception) and not isinstance(error, CoterieError):
+            print(hide_secrets(describe_error(error)), file=sys.stderr)
+            agent.warn(f"After SIGTERM, the script raised {quoted(error)}")

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from queue import SimpleQueue
 from typing import Any
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.training.user_loop import (
     Successor,
 )
@@ -81,11 +82,13 @@ class ThreadHandoff:
             self.is_finished = True
             self._requests.put(EndRequest(error, is_abrupt=True))
 
+        script_sigterm.hold_back()
         threading.Thread(target=run, daemon=True).start()
         return self._requests.get()
 
     def answer(self, answer: Any) -> LoopRequest:
         """Respond from the script's thread, and wait for the next request."""
+        script_sigterm.hold_back()
         with self.while_waiting(answer):
             self._answers.put(answer)
             return self._requests.get()

@@ -16,6 +16,7 @@ from pydantic import Field, model_validator
 from coterie.config.best_metric import WantedWeights
 from coterie.config.trackers import TrackerName
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block, cut_timed_block
+from coterie.machine.activity_meter import Activity
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.file_offers import FileOffer, OfferClosed, OfferWeights, PieceRequest
@@ -152,6 +153,9 @@ class JobRefused(WireMessage):
     traceback: str = ""  # set if the user's code raised
 
 
+MAX_PLACE_LENGTH = 200
+
+
 class Heartbeat(WireMessage):
     """The sender is alive. Both sides send it."""
 
@@ -162,6 +166,10 @@ class Heartbeat(WireMessage):
     num_connections: Count = 0  # Messages may have been lost whenever this has grown.
     endpoint: Endpoint = ""  # as in `Hello`, but following the agent's address
     waiting_s: NonNegative = 0.0  # for other machines, during which no data has moved
+    # Where an agent stands and what it does there, if it has been in one operation for seconds.
+    place: Annotated[str, Field(max_length=MAX_PLACE_LENGTH)] = ""
+    activity: Activity = ""
+    handles_sigterm: bool = False  # whether its script has a handler of its own
 
 
 class StepProfile(WireMessage):
@@ -370,6 +378,12 @@ class Dismissal(WireMessage):
     """The run no longer needs an agent that has asked to leave."""
 
     kind: Literal["dismissal"] = "dismissal"
+
+
+class DeliverSigterm(WireMessage):
+    """The run takes no further checkpoint, so the script's own SIGTERM handler may be called."""
+
+    kind: Literal["deliver-sigterm"] = "deliver-sigterm"
 
 
 class Welcome(WireMessage):
@@ -596,7 +610,8 @@ AgentMessage = Annotated[
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLink | Block
     | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
-    | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction,
+    | PieceRequest | OfferClosed | OfferWeights | SharedValue | SetAside | Introduction
+    | DeliverSigterm,
     _BY_KIND,
 ]  # fmt: skip
 
