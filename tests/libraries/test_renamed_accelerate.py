@@ -27,6 +27,7 @@ for epoch in range(3):
         optimizer.step(); optimizer.zero_grad()
         step += 1
     {highest} = max({highest}, model.bias.item())
+    line = epoch, step, loss
 pathlib.Path(__file__).with_suffix(".json").write_text(json.dumps(model.weight.item()))
 """
 

@@ -127,6 +127,13 @@ def test_the_names_in_a_condition_for_accumulation_change_nothing(outcome):
     assert outcome(CONDITION, OPTIMIZER="sgd", COUNT="k") == usual
 
 
+def test_a_count_of_batches_that_equals_the_world_size_is_not_taken_for_it(outcome):
+    text = CONDITION.replace("model(x).mean()", "loss = model(x).mean(); (loss / COUNT)")
+    text += "\nshown = loss.detach()\ndist.all_reduce(shown)"
+    assert outcome(text, OPTIMIZER="sgd", COUNT="k")[1] == ""
+    assert "`num_tasks`. Coterie takes" in outcome(text, OPTIMIZER="sgd", COUNT="num_tasks")[1]
+
+
 def test_a_count_of_batches_that_is_not_recognised_is_named(outcome):
     assert outcome(INNER_LOOP, COUNT="accum_steps")[0] is not None
     result, error = outcome(INNER_LOOP, COUNT="k")

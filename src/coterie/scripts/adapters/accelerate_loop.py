@@ -90,6 +90,7 @@ class AccelerateLoop(AcceleratedTraining):
         self.has_partial_batches = False  # since the script last iterated over another loader
         self._saved_buffers: list[tuple[Tensor, Tensor]] = []
         self._numbers = ChangedNumbers()
+        self._numbers_at = {"step": 0}  # a peer may have noted its numbers a step before its state
         self._peek_warning = _peek_warning()  # until the script trains on its first batch
 
     @property
@@ -192,7 +193,7 @@ class AccelerateLoop(AcceleratedTraining):
         self.steps.stateful += find_schedulers([optimizer, unwrap_optimizer(optimizer)])
         self._model_loss = ModelLoss(model)
         self.steps.stateful += self._use.registered
-        self.me.register_state(changed_numbers=self._numbers)
+        self.me.register_state(changed_numbers=self._numbers, numbers_at=self._numbers_at)
 
     def _next_group(self) -> list[Items]:
         """Return the batches up to the next optimizer step, or none at the end of the epoch."""
@@ -215,12 +216,14 @@ class AccelerateLoop(AcceleratedTraining):
 
     def _follow_numbers(self) -> None:
         """Note the script's numbers, and name those that passing over missed steps has changed."""
-        if self.steps.is_catching_up:
+        if self.steps.number < self._numbers_at["step"]:
             return
         variables = ScriptVariables(next(script_frames(), None))
-        if keys := self._numbers.unrestored(variables):
+        keys = self._numbers.unrestored(variables, registered=self._use.registered)
+        if keys and self.steps.number == self._numbers_at["step"]:
             self.me.warn(unrestored_warning(keys, REGISTER_REMEDY))
         self._numbers.observe_step(variables)
+        self._numbers_at["step"] = self.steps.number
 
     def _give(self, loader: Any, parts: list[Part]) -> Iterator[Any]:
         is_last_group = not self._repeated and not self.steps.batches.peek(1)

@@ -65,7 +65,7 @@ def _is_read_first(
             if accesses[0] == "LOAD":
                 return True
             continue
-        has_passed |= each.offset >= offset
+        has_passed |= each.offset > offset
         if each.opcode in dis.hasjrel and (has_passed or each.argval <= offset):
             pending.append((index_at[each.argval], has_passed))
         if not each.opname.startswith(_LAST_IN_BLOCK):

@@ -71,13 +71,22 @@ class ChangedNumbers:
         self._expected = state.get("changed")
         self._changed_earlier |= {key for key, _, _ in self._expected or ()}
 
-    def unrestored(self, variables: ScriptVariables, restored: Collection[Key] = ()) -> list[Key]:
+    def unrestored(
+        self,
+        variables: ScriptVariables,
+        restored: Collection[Key] = (),
+        registered: Iterable[object] = (),
+    ) -> list[Key]:
         """Return the variables that differ from the loaded values, and that later steps use.
 
-        The keys in `restored` and their entries count only if the script no longer has them, as
-        after a variable was renamed between two runs.
+        The keys in `restored` and the contents of `registered` objects count only if the script no
+        longer has them, as after a variable was renamed between two runs.
         """
-        expected, self._expected, found = self._expected or [], None, []
+        expected, self._expected, found = self._expected, None, []
+        if not expected:
+            return []
+        addresses = set(map(id, registered))
+        restored = {*restored, *(key for key, each in variables.search() if id(each) in addresses)}
         for key, value, is_from_start in expected:
             variable = variables.get(key)
             is_restored = any(key[:stop] in restored for stop in range(2, len(key) + 1))

@@ -312,12 +312,8 @@ class LoopState(ScriptState):
 
     def _report_numbers(self, variables: ScriptVariables, state: State | None = None) -> None:
         """Name the changed numbers that loading this state does not restore."""
-        restored = set[Key]()
-        if state is not None:
-            registered = set(map(id, self._registered.objects.values()))
-            restored |= {key for key, value in variables.search() if id(value) in registered}
-            restored |= {key for key, *_ in (*state["counters"], *state["results"])}
-        if keys := self._numbers.unrestored(variables, restored):
+        restored = [key for key, *_ in (*state["counters"], *state["results"])] if state else []
+        if keys := self._numbers.unrestored(variables, restored, self._registered.objects.values()):
             self._warn(unrestored_warning(keys, REGISTER_REMEDY))
 
     def _warn_of(self, key: Key) -> None:

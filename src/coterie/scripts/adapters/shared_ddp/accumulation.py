@@ -16,8 +16,6 @@ from coterie.scripts.adapters.shared_ddp.call_sites import parse_file, value_of
 
 _STEP_CALL = re.compile(r"opt\w*\.step\(|\.step\([\w.]*opt")
 _COUNT_NAME = re.compile(r"accum|update_freq", re.I)
-READ_NOTE = " Coterie has read that number from `{name}`."
-UNREAD_NOTE = " Coterie has found no such condition in the uses of {names}."
 
 
 @dataclass(frozen=True)
@@ -26,7 +24,15 @@ class Accumulation:
 
     num_batches: int = 1
     may_step_early: bool = True  # as after the last batch of an epoch
-    reading: str = field(default="", compare=False)  # a note for the error if the number is wrong
+    name: str = field(default="", compare=False)  # of the variable that holds the number
+    unread: str = field(default="", compare=False)  # what may hold one, if none was found
+
+    @property
+    def reading(self) -> str:
+        """A note for the error that the number is wrong."""
+        if self.name:
+            return f" Coterie has read that number from `{self.name}`."
+        return self.unread and f" Coterie has found no such condition in the uses of {self.unread}."
 
 
 def find_accumulation(
@@ -39,12 +45,11 @@ def find_accumulation(
         steps = [each for each in nodes if _steps_optimizer(each, frame, optimizers)]
         for node, may_step_early in _candidates(nodes, steps):
             if type(value := value_of(node, frame)) is int and value > 0:
-                return Accumulation(value, may_step_early, READ_NOTE.format(name=ast.unparse(node)))
+                return Accumulation(value, may_step_early, ast.unparse(node))
         counts = (each for each in _counts(nodes) if not isinstance(each, ast.Constant))
         unread |= {ast.unparse(each) for each in counts if type(value_of(each, frame)) is int}
         unread |= {ast.unparse(each) for each in nodes if _stepped(each)}
-    names = ", ".join(f"`{name}`" for name in sorted(unread))
-    return Accumulation(reading=UNREAD_NOTE.format(names=names) if names else "")
+    return Accumulation(unread=", ".join(f"`{name}`" for name in sorted(unread)))
 
 
 def _stepped(node: ast.AST) -> list[ast.expr]:

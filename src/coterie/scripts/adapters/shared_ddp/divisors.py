@@ -20,8 +20,8 @@ UNCONFIRMED_WARNING = (
 )
 UNRECOGNISED_WARNING = (
     "The script divides the values that it reduces at {place} by `{name}`, which equals {meaning}. "
-    "Coterie treats that as a coincidence. If it is none, write `{spelling}`, or the result may be "
-    "wrong."
+    "Coterie treats that as a coincidence. If you mean {meaning}, write `{spelling}`, or the "
+    "result may be wrong."
 )
 WORLD_SIZE = {"meaning": "the world size", "spelling": "dist.get_world_size()"}
 RANK_SIZE = {"meaning": "the number of one rank's samples", "spelling": "len(loader.sampler)"}
@@ -39,6 +39,7 @@ class RankSizes:
 
     def __init__(self, num_ranks: int) -> None:
         self._num_ranks, self._lengths = num_ranks, set[int]()
+        self.accumulation_name = ""  # every step confirms what this variable means
 
     def note_sampler(self, sampler: object) -> None:
         """Record a sampler that is divided among ranks."""
@@ -67,6 +68,8 @@ class RankSizes:
     def _is_world_size(self, divisor: Divisor, values: Sequence[object]) -> bool:
         if _ASKS_FOR_WORLD_SIZE.search(ast.unparse(divisor.node)):
             return True
+        if ast.unparse(divisor.node) == self.accumulation_name:
+            return False
         if divisor.is_alias and any(value is None for value in values):  # it is assigned later
             return True
         return any(type(value) in (int, float) and value == self._num_ranks for value in values)

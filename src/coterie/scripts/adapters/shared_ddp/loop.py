@@ -172,6 +172,7 @@ class DdpLoop:
         me, sampler, self._place = self.me, cast(AllRanksSampler, loader.sampler), script_place()
         optimizers = self.optimizers.newest(self.models)
         self._accumulation = accumulation = find_accumulation(list(script_frames()), optimizers)
+        self.metrics.sizes.accumulation_name = accumulation.name
         num = accumulation.num_batches
         if len(loader) % num and not accumulation.may_step_early:
             raise self._accumulation_error()
