@@ -80,13 +80,13 @@ def where_thread_stands(thread_id: int) -> str:
     The text looks like "train.py:12 in __getitem__". It is empty if the thread has ended.
     """
     places = []
-    for frame in _frames_of_thread(thread_id):
+    for frame in frames_of_thread(thread_id):
         distance, name = _classify(frame.f_code.co_filename)
         places.append((distance, f"{name}:{frame.f_lineno} in {frame.f_code.co_name}"))
     return min(places, key=lambda place: place[0], default=(0, ""))[1]
 
 
-def _frames_of_thread(thread_id: int) -> list[FrameType]:
+def frames_of_thread(thread_id: int) -> list[FrameType]:
     """Return a thread's frames from the innermost outwards, or none if it has ended."""
     was_collecting = gc.isenabled()
     gc.disable()  # Before Python 3.11.9, a collection during the next call can deadlock.

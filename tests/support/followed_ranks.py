@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import runpy
 import shutil
+import signal
 import sys
 import tempfile
 from dataclasses import asdict, dataclass
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import torch
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CheckpointError
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.contract import SnapshotSettings
@@ -119,6 +121,7 @@ class Attempt:
         if self.restore and not rank:
             origin["restore_folder"] = self.folder / "restore"
         link.is_termination_requested = self.terminates
+        script_sigterm.agent_handler = signal.getsignal(signal.SIGTERM)
         if self.is_restart:
             origin["earlier_files"] = tuple(str(self.cwd / name) for name in self.known)
             origin["outdated_files"] = self.outdated

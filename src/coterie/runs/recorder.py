@@ -369,7 +369,7 @@ def unsaved_steps_warning(saved: Path | None, num_steps: int) -> str:
     'The run has reached step 52, but its newest checkpoint is from step 40.'
     """
     if saved is None:
-        return "The run has saved no checkpoint, so it cannot be resumed." if num_steps else ""
+        return "The run has saved no checkpoint." if num_steps else ""
     step = saved.name.removeprefix("step-")
     if not step.isdecimal() or int(step) >= num_steps:
         return ""

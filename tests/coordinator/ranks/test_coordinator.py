@@ -338,7 +338,7 @@ def stuck_cluster(**progress):
 def test_a_stall_names_the_rank_that_the_others_wait_for_and_ends_nothing():
     cluster = stuck_cluster()
     cluster.wait(3600)
-    assert "waiting for rank 1 on pc at train.py:12 in __getitem__" in cluster.screen
+    assert "Waiting for rank 1 on pc at train.py:12 in __getitem__" in cluster.screen
     assert "rank 0 on agent-0 at" not in cluster.screen
     assert (cluster.run.is_done, cluster.run.num_attempts) == (False, 1)
 
@@ -352,7 +352,7 @@ def test_an_interrupt_ends_stuck_ranks_but_not_those_that_get_further():
     assert not cluster.run.is_done
     cluster.wait(30)
     assert cluster.run.is_done
-    assert "killed without saving" in cluster.screen
+    assert "stops waiting for rank 1 on pc" in cluster.screen
 
 
 def test_an_interrupt_waits_for_the_handlers_of_all_ranks():

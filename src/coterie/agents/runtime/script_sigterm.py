@@ -1,4 +1,4 @@
-"""Holds back the SIGTERM handler of a script with shared batches until the run has been saved.
+"""Holds back the SIGTERM handler of a script until the run has been saved.
 
 The handler may end the process. It may also set a flag, which a later checkpoint would store among
 the script's variables, so that the resumed script would stop at once.
@@ -21,7 +21,7 @@ Handler = Callable[[int, FrameType | None], Any]
 
 
 class ScriptSigterm:
-    """The SIGTERM handlers of an agent's process."""
+    """The SIGTERM handlers of the process of an agent or a rank."""
 
     def __init__(self) -> None:
         self.agent_handler: Handler | None = None

@@ -14,7 +14,7 @@ from coterie.coordinator.ranks.attempts import check_memory, settle_files, start
 from coterie.coordinator.ranks.connections import record_dials, settle_connections
 from coterie.coordinator.ranks.failures import find_failure
 from coterie.coordinator.ranks.run_state import Attempt, Dials, RanksRun
-from coterie.coordinator.ranks.stopped_steps import describe_awaited, report_stall
+from coterie.coordinator.ranks.stalled_ranks import StalledRanks
 from coterie.coordinator.state.agents import (
     ABSENCE_LIMIT_S,
     EVICT_AFTER_S,
@@ -39,7 +39,6 @@ SETTLE_S = 1.0  # The cause of a failure may be reported this much later than it
 SILENCE_S = 10.0  # An agent is lost after this silence if ranks have failed, or are about to start.
 REMOTE_SILENCE_S = 3.0  # It is shorter for a remote agent, which can return without a restart.
 LEAVE_S = 20.0  # Schedulers usually allow 30 s between SIGTERM and SIGKILL.
-STOP_SILENCE_S = 30.0  # Ranks that should stop are killed if they get no further for this long.
 HANDLER_NOTE = (
     "The script's own handler receives SIGTERM. The script is stopped if it still trains after "
     f"{HANDLER_S:.0f} s."
@@ -67,6 +66,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
     ) -> None:
         self.run = run = RanksRun(job, num_agents, resume)
         self._waits = WaitMonitor(run.membership, run.outbox)
+        self._stalled = StalledRanks(run)
         self._sent: dict[str, tuple[RankOrder, float]] = {}
         self._leave_by_s: dict[str, float] = {}
         self._cause = ""  # of the end of the previous attempt
@@ -201,8 +201,6 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if not attempt.orders and name not in attempt.lost_agents:
                 attempt.lost_agents.append(name)  # Its ranks ended with the earlier coordinator.
             return
-        if status.is_settling or _work_of(status) != _work_of(earlier):
-            attempt.active_s = run.now_s
         attempt.exits |= {r: end for r, end in status.exits.items() if r in attempt.ranks[name]}
         if name == run.home:
             attempt.stop_reason = status.stop_reason
@@ -260,6 +258,7 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
             if settle_connections(run) and settle_files(run):
                 start_attempt(run, self._cause)
                 self._await_ranks()
+                self._stalled = StalledRanks(run)
         elif not is_ready and silence_s > timeout_s:
             run.fail(
                 f"Only {len(run.statuses)} of {run.num_agents} agents joined within {timeout_s:g} "
@@ -273,21 +272,10 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         attempt.num_save_requests += run.is_save_requested
         run.is_save_requested = False
         is_running = len(attempt.exits) < run.job.num_ranks
-        if not run.stop_reason:
-            attempt.active_s = run.now_s
-        if attempt.leaving_agents and not (is_running or run.stop_reason):
-            # The script has ended because of SIGTERM, whatever its exit code says.
-            for name in attempt.leaving_agents & self._leave_by_s.keys():
-                self._leave_by_s[name] = run.now_s
-            attempt.lost_agents += sorted(attempt.leaving_agents - {*attempt.lost_agents})
-        if self._should_terminate(attempt):
-            run.say_once(events.ScriptMode(text=HANDLER_NOTE))
+        self._follow_termination(attempt, is_running)
         if attempt.stop_reason and 0 in attempt.exits and not attempt.exits[0].code:
             self._end(run.reached_limit() or attempt.stop_reason)
-        elif run.stop_reason and is_running and self._has_stalled(attempt):
-            _, places = describe_awaited(run, attempt)
-            text = f"The ranks were killed without saving, because they were waiting for {places}."
-            run.outbox.log(events.RunWarning(text=text))
+        elif run.stop_reason and is_running and self._stalled.give_up(attempt):
             self._end("")
         elif self._should_terminate(attempt) and is_running and not attempt.lost_agents:
             pass  # One rank may have ended while the others still write their shards.
@@ -309,16 +297,21 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         elif not attempt.exits and run.statuses and (cause := check_memory(run, attempt)):
             self._abandon(cause)
         else:
-            report_stall(run, attempt)
+            self._stalled.report(attempt)
 
     def _should_terminate(self, attempt: Attempt) -> bool:
         has_handler = attempt.first_step_s is not None and self.run.progress.has_handler
         return has_handler and bool(self.run.stop_reason or attempt.leaving_agents)
 
-    def _has_stalled(self, attempt: Attempt) -> bool:
+    def _follow_termination(self, attempt: Attempt, is_running: bool) -> None:
         run = self.run
-        limit_s = STOP_SILENCE_S + HANDLER_S * run.progress.has_handler + run.stalls.usual_gap_s
-        return run.now_s > attempt.active_s + limit_s
+        if self._should_terminate(attempt):
+            run.say_once(events.ScriptMode(text=HANDLER_NOTE))
+        if attempt.leaving_agents and not (is_running or run.stop_reason):
+            # The script has ended because of SIGTERM, whatever its exit code says.
+            for name in attempt.leaving_agents & self._leave_by_s.keys():
+                self._leave_by_s[name] = run.now_s
+            attempt.lost_agents += sorted(attempt.leaving_agents - {*attempt.lost_agents})
 
     def _handle_failure(self, attempt: Attempt) -> None:
         run, failure = self.run, find_failure(self.run, attempt)
@@ -378,7 +371,3 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         if run.stop_reason and run.has_begun and run.snapshot is None:
             run.notes.append(UNSAVED_NOTE)
         run.send_to_all(messages.Stop(reason=run.stop_reason or reason))
-
-
-def _work_of(status: RankStatus) -> dict[int, int]:
-    return {rank: place.work for rank, place in status.places.items()}

@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from coterie.config.job import Job
-from coterie.coordinator.stalls import StallWatch
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData, ResumeState
@@ -40,7 +39,8 @@ class Attempt:
     stop_reason: str = ""
     num_save_requests: int = 0
     leaving_agents: set[str] = field(default_factory=set)  # have received SIGTERM
-    active_s: float = 0.0  # when the ranks were last seen to get further, or were told to stop
+    stepped_s: float | None = None  # when rank 0 last reported a step
+    step_s: float = 0.0  # the time between its last two reports
     chunks: FileAssembler = field(default_factory=FileAssembler)
     staged: dict[str, FileData] = field(default_factory=dict)
 
@@ -81,7 +81,6 @@ class RanksRun(BaseRun):
         self.restore_from = job.restore_from
         self.is_resumed = resume is not None
         self.first_step_unix_s: float | None = None  # also that of a run which is resumed
-        self.stalls = StallWatch()
         self.end_reason = ""
         self.notes: list[str] = []  # for the summary
         self.progress = TrainedSoFar()
@@ -128,7 +127,7 @@ class RanksRun(BaseRun):
             text = f"{size:,}" if size else f"{self.job.num_ranks} times that of one rank"
             self.say_once(events.ScriptMode(text=f"The global batch size is {text}."))
         if attempt.first_step_s is None:
-            attempt.first_step_s = self.now_s
+            attempt.first_step_s = attempt.stepped_s = self.now_s
             self.proven.update(attempt.ranks)
             for name in attempt.ranks.keys() & self.membership.back_offs.keys():
                 self.membership.back_offs[name].working_since_s = self.now_s
@@ -137,8 +136,8 @@ class RanksRun(BaseRun):
             remedy = "After a failure, the script starts again and must load its own checkpoint."
             self.say_once(events.ScriptMode(text=f"{reason} {remedy}"))
         if progress.num_steps != self.progress.num_steps:
-            self.progress, attempt.active_s = progress, self.now_s
-            self.stalls.record_step(self.now_s)
+            attempt.step_s = self.now_s - (attempt.stepped_s or self.now_s)
+            self.progress, attempt.stepped_s = progress, self.now_s
             self.outbox.log(self._progress_event())
         self.progress = progress
 

@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from coterie.agents.files.from_pretrained import inherit_backup_models
 from coterie.agents.runtime.preemption import protect_forked_children
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.config.installed import install_advice
 from coterie.config.job import Job, parse_job
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
@@ -112,9 +113,11 @@ def _as_rank(job: Job, setup: RankSetup, link: AgentLink) -> Iterator[None]:
     def tell_agent(*_: object) -> None:
         """Let the agent decide when to leave, so that all ranks can save first."""
         if not link.is_termination_requested:  # The script's handler may call this one.
+            link.is_termination_requested = True
             os.kill(setup.agent_pid, signal.SIGTERM)
 
     signal.signal(signal.SIGTERM, tell_agent)
+    script_sigterm.agent_handler = tell_agent
     protect_forked_children()
     reuse_freed_memory()
     inherit_backup_models()

@@ -219,6 +219,24 @@ signal.signal(signal.SIGTERM, save)
     assert_same_files(first.resumed(tmp_path / "run").succeed().cwd, plain)
 
 
+def test_a_flag_that_the_handler_sets_does_not_stop_the_resumed_script(tmp_path):
+    loop = """
+import signal
+signals = []
+signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+for epoch in range(3):
+    for batch in loader:
+        train(batch)
+    if signals:
+        raise SystemExit
+"""
+    path = write_script(tmp_path, loop)
+    first = Attempt(tmp_path / "first", path, stops=True, terminates=True, every_s=0).succeed()
+    assert first.reports("progress")[-1]["num_steps"] == 6
+    run = first.resumed(tmp_path / "run").succeed()
+    assert run.reports("progress")[-1]["num_steps"] == 18
+
+
 def test_a_rank_that_died_in_its_set_up_gets_its_deleted_files_back(restart, stopped):
     run = restart(CLEARS["rmtree"], "dist.barrier(), os._exit(9)\n").run()
     assert not (run.cwd / "out/best.pt").exists()

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import math
-import signal
-import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from traceback import walk_stack
 
 import psutil
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.observe import Training
-from coterie.tracebacks import where_thread_stands
+from coterie.tracebacks import frames_of_thread, where_thread_stands
 from coterie.transport.control.rank_messages import HANDLER_S
 
 TICK_S = 0.25
@@ -36,44 +34,28 @@ class Attendant:
         """`delay_s` returns how long a SIGTERM should wait before it reaches the script."""
         self._link, self._training, self._delay_s = link, training, delay_s
         self._thread_id = threading.get_ident()
-        self._default_handler = signal.getsignal(signal.SIGTERM)
-        self._once, self._closed = threading.Lock(), threading.Event()
+        self._closed = threading.Event()
         self._requested_s = self._called_s = math.inf
         self.is_saving = False  # whether Coterie is taking a snapshot
         threading.Thread(target=self._run, daemon=True).start()
 
     @property
-    def has_handler(self) -> bool:
-        """Whether the script or one of its libraries handles SIGTERM."""
-        handler = signal.getsignal(signal.SIGTERM)
-        return callable(handler) and handler is not self._default_handler
-
-    @property
-    def has_called_handler(self) -> bool:
-        """Whether the script has received SIGTERM."""
-        return self._once.locked()
-
-    @property
     def is_handler_due(self) -> bool:
         """Whether the script should receive SIGTERM, and has not yet."""
-        is_requested = self._link.is_termination_requested and self.has_handler
-        return is_requested and not self.has_called_handler
+        is_requested = self._link.is_termination_requested and script_sigterm.has_handler
+        return is_requested and not script_sigterm.was_delivered
 
     @property
     def is_script_ending(self) -> bool:
         """Whether the script still has time to save and end by itself."""
-        if self.has_called_handler:
+        if script_sigterm.was_delivered:
             return time.monotonic() < self._called_s + HANDLER_S
         return self.is_handler_due
 
     def call_handler(self) -> None:
-        """Send SIGTERM to the script's thread, unless it has received one."""
-        if self.has_handler and self._once.acquire(blocking=False):
-            self._called_s = time.monotonic()
-            if hasattr(signal, "pthread_kill"):  # It also interrupts a call such as `sleep`.
-                signal.pthread_kill(self._thread_id, signal.SIGTERM)
-            else:
-                signal.raise_signal(signal.SIGTERM)
+        """Send SIGTERM to the script, unless it has received one."""
+        self._called_s = min(self._called_s, time.monotonic())
+        script_sigterm.deliver()
 
     def close(self) -> None:
         """End the thread."""
@@ -96,9 +78,8 @@ class Attendant:
                 due_s = now_s + IDLE_S
 
     def _place(self, now_s: float) -> dict[str, object]:
-        innermost_frame = sys._current_frames().get(self._thread_id)
-        frames = walk_stack(innermost_frame) if innermost_frame else ()
-        modules = (str(frame.f_globals.get("__name__")) for frame, _ in frames)
+        frames = frames_of_thread(self._thread_id)
+        modules = (str(frame.f_globals.get("__name__")) for frame in frames)
         innermost = next((each for each in modules if not each.startswith(_LOCK_MODULES)), "")
         work = self._training.num_batches + _written_bytes() // ACTIVE_BYTES
         return {

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CheckpointError
 from coterie.machine.open_files import flush_open_files
 from coterie.machine.torch_internals import has_used_join
@@ -151,6 +152,7 @@ class _Follower:
 
     def fetch(self, batches: Batches) -> Any:
         source = batches.source
+        script_sigterm.hold_back()
         if not self.training.position.num_steps and not source.num_fetched:
             self._begin(batches)
         if self._catch_up is not None:
@@ -168,6 +170,7 @@ class _Follower:
         return batch
 
     def before_step(self, optimizer: Optimizer) -> None:
+        script_sigterm.hold_back()
         if self._quiet is not None:
             self._step_while_restoring()
         if (restart := self._restart) is not None and restart.is_starting:
@@ -205,7 +208,7 @@ class _Follower:
             self._end_while_restoring(error)
         elif not self._is_stopped and self.training.position.num_steps:
             # A handler may have ended the script within a step, or before its training was over.
-            is_cut_short = self._attendant.has_called_handler and (self._saver or self._passed_over)
+            is_cut_short = script_sigterm.was_delivered and (self._saver or self._passed_over)
             if error is None and not is_cut_short:
                 self._save_end()
             with contextlib.suppress(RuntimeError):  # A failed GPU cannot return the loss.
@@ -350,7 +353,7 @@ class _Follower:
             why_not_restorable=self._cause and NOT_SAVED.format(cause=self._cause),
             origin=self._restart.origin if self._restart else "",
             has_passed_over=self._passed_over is not None,
-            has_handler=self._attendant.has_handler,
+            has_handler=script_sigterm.has_handler,
         )
         self._link.report_progress(progress)
 

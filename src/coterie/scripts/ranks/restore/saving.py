@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
+from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
 from coterie.scripts.ranks.restore.logs import log_ends
@@ -119,8 +120,9 @@ class Saver:
     def _save(self, source: LoaderPass) -> None:
         record, changes = None, State()
         try:
-            changes = self.state.changes()
-            record = self._record(source, changes)
+            if not script_sigterm.was_delivered:  # A resumed script must not find a flag to stop.
+                changes = self.state.changes()
+                record = self._record(source, changes)
         except Exception as error:  # The other ranks still wait for this one.
             self.link.warn(SAVE_WARNING.format(error=error))
         known = set(self.peers.scatter(lambda _: list(changes.tensors)))
