@@ -214,8 +214,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "deploy": [],
         "place": ["cluster", "--json"],
         "run": [
-            *("words", *LEARN, "--ranks", "--script-mode", "--resume", "--resume-from", "--alone"),
-            *("--set", "--engine", "--runs", "--json"),
+            *("words", *LEARN, "--ranks", "--script-mode", "--restore-from", "--resume"),
+            *("--resume-from", "--alone", "--set", "--engine", "--runs", "--json"),
         ],
         "simulate": [
             *("path", "--cluster", "--set", "--epochs", "--kill", "--failures", "--dashboard"),
@@ -234,8 +234,8 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--runs", "--json", "--plain"),
         ],
         "up": [
-            *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--keys", "--continue"),
-            *("--wait", "--listen", "--ship", "--key-minutes"),
+            *("path", "args", "--set", *LEARN, "--ranks", "--script-mode", "--restore-from"),
+            *("--keys", "--continue", "--wait", "--listen", "--ship", "--key-minutes"),
             *("--resume", "--resume-from", "--runs", "--json"),
         ],
         "keys": ["folder", "--job", "--json"],

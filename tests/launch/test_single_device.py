@@ -397,6 +397,6 @@ def test_one_ctrl_c_ends_a_stuck_run(
     stall = next(event["text"] for event in logged if event["kind"] == "waiting")
     assert re.search(r"Waiting for agent-0 at test_single_device.py:\d+ in hang", stall)
     warnings = [event["text"] for event in logged if event["kind"] == "warning"]
-    assert ("cannot be resumed" in warnings[-1]) == is_in_optimizer
+    assert ("saved no checkpoint" in warnings[-1]) == is_in_optimizer
     saved = [folder.name for folder in checkpoint.run_checkpoints(tmp_path)]
     assert saved == ([] if is_in_optimizer else ["step-2"])
