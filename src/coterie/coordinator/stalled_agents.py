@@ -7,11 +7,13 @@ from collections.abc import Callable, Collection
 
 from coterie.coordinator.stalls import (
     BUSY_STOP_TIMEOUT_S,
+    SILENT,
     STOP_TIMEOUT_S,
     Places,
     StallReporter,
     StopDeadline,
 )
+from coterie.coordinator.state.agents import AgentRecord, Liveness
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
@@ -50,8 +52,12 @@ class StalledAgents:
     def _places(self, awaited: Collection[str]) -> Places:
         """Leave out the agents that are only waiting for the others, if those are known."""
         agents = {name: self._run.membership.find(name) for name in awaited}
-        places = {name: agent.heartbeat.place for name, agent in agents.items() if agent}
+        places = {name: self._place(agent) for name, agent in agents.items() if agent}
         return {name: place for name, place in places.items() if place} or places
+
+    def _place(self, agent: AgentRecord) -> str:
+        is_alive = agent.detector.liveness(self._run.now_s) is Liveness.ALIVE
+        return agent.heartbeat.place if is_alive else SILENT
 
     def enforce_deadline(self, progress: object, step_s: float = 0.0) -> None:
         """End a stopped run, or dismiss the agents that got SIGTERM, if nothing gets further."""

@@ -16,6 +16,7 @@ STOP_TIMEOUT_S = 60.0
 BUSY_STOP_TIMEOUT_S = 300.0  # for code that computes, if ending it would lose steps
 
 Places = Mapping[str, str]  # where each awaited agent stands, or "" if that is unknown
+SILENT = "(no response from its process)"  # It takes the place of an outdated one.
 
 
 class StallWatch:
@@ -133,5 +134,8 @@ def describe_places(places: Places) -> str:
     >>> describe_places({"b": "", "a": "train.py:12 in __getitem__"})
     'a at train.py:12 in __getitem__, b'
     """
-    texts = [f"{name} at {place}" if place else name for name, place in sorted(places.items())]
+    texts = [
+        f"{name} {place}".strip() if place in ("", SILENT) else f"{name} at {place}"
+        for name, place in sorted(places.items())
+    ]
     return printable(join_some(texts, ", "))
