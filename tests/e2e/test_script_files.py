@@ -111,3 +111,26 @@ def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_
     assert "has not sent" not in run.output
     assert hosts[2] != hosts[-1]
     assert torch.load(owner.folder / "final.pt").keys() == {"weight", "bias"}
+
+
+def test_a_resumed_script_with_shared_batches_keeps_what_its_set_up_deletes(desk):
+    (desk.folder / "train.py").write_text("""
+import os, shutil, coterie, torch
+me, model = coterie.join(), torch.nn.Linear(2, 1)
+shutil.rmtree("out", ignore_errors=True), os.mkdir("out")
+open("out/log.txt", "w").close()
+loader = torch.utils.data.DataLoader(torch.ones(16, 2), 8)
+model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+for epoch in me.epochs(3):
+    for inputs in loader:
+        optimizer.zero_grad(), model(inputs).mean().backward(), optimizer.step()
+    epoch or torch.save(epoch, "out/best.pt")
+    with open("out/log.txt", "a") as log:
+        log.write(str(epoch))
+""")
+    assert desk.run("run", "--agents", 1, "--set", "until.steps=3", "train.py").code == 0
+    end = desk.run("run", "--agents", 1, "--resume", "--set", "until.steps=9", "train.py")
+    assert end.code == 0, end.err
+    assert torch.load(desk.folder / "out/best.pt") == 0
+    (kept,) = (desk.folder / "runs/train/earlier-files").rglob("*.*")
+    assert (kept.name, kept.read_text()[0]) == ("log.txt", "0")

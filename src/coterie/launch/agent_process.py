@@ -298,7 +298,7 @@ def _run_job(
             context = ScriptContext(
                 hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
             )
-            watch = partial(joined.folder.watch_script, is_resumed=bool(files))
+            watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
             return _run_script(replace(context, watch_files=watch), joined.relauncher), False
         if isinstance(job.task, SeparateSpec):
             return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False

@@ -27,12 +27,14 @@ class KeptFiles:
 
     def __init__(self, folder: Path, project: Path) -> None:
         self.folder, self._project, self._marker = folder, project, STARTING
+        self._touched: set[Path] = set()  # by this process
 
     def keep(self, path: Path, may_copy: bool = True, will_change: bool = False) -> None:
         """Keep the present version of a file, unless an earlier one is kept already."""
         kept = self.kept_path(path)
         kept.parent.mkdir(parents=True, exist_ok=True)
         (self.folder / self._marker).touch()
+        self._touched |= {path} if may_copy else set()
         with suppress(OSError):  # It exists, or this file system has no links.
             os.link(path, kept)
         if (will_change and path.samefile(kept)) if kept.exists() else may_copy:
@@ -73,6 +75,12 @@ class KeptFiles:
                 if path.samefile(kept) or extends(path, kept):
                     kept.unlink()
         return [path for _, path in self._pairs()]
+
+    def drop_others(self) -> None:
+        """Drop the kept files that exist again, and that this process was not seen to change."""
+        for kept, path in self._pairs():
+            if path not in self._touched and path.exists():
+                kept.unlink(missing_ok=True)
 
     def discard(self) -> None:
         """Delete all kept files."""

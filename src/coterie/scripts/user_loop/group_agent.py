@@ -103,8 +103,8 @@ class ScriptContext:
     get_lost_reason: Callable[[], str]  # why the coordinator was lost; empty if it was not
     file_sender: FileSender = field(default_factory=FileSender)
     relaunch: Callable[[Relaunch], None] = lambda message: None  # returns only if that is refused
-    # It is given a function that tells whether this agent runs the main process.
-    watch_files: Callable[[Callable[[], bool]], None] = lambda is_main: None
+    # See `AgentFolder.watch_script`.
+    watch_files: Callable[[Callable[[], bool]], Callable[[], list[str]]] = lambda is_main: list
 
 
 class GroupAgent(ScriptAgent):
@@ -131,6 +131,7 @@ class GroupAgent(ScriptAgent):
         self._fingerprint: DataFingerprint | None = None
         self._count_round: CountRound | None = None
         self._warnings: set[str] = set()
+        self._restore_files: Callable[[], list[str]] = list
         self._collectives: StepCollectives | None = None
         # The script's threads and exit handlers see what its last line saw.
         self._final_status: ScriptStatus | None = None
@@ -189,13 +190,19 @@ class GroupAgent(ScriptAgent):
     @contextmanager
     def running(self) -> Iterator[None]:
         """Seed the script, and watch its optimizers and the files that it saves."""
-        self._context.watch_files(self._leads_group)
+        self._restore_files = self._context.watch_files(self._leads_group)
         others = OtherOptimizers(lambda: None if self.is_alone else self._loop, self.warn)
         with self._seeds.common(), others.watched(), guard_files(self._file_status):
             try:
                 yield
             finally:
                 self._final_status, self._has_ended_first = self.status, not self.should_stop
+                self._end_set_up()
+
+    def _end_set_up(self) -> None:
+        restore, self._restore_files = self._restore_files, list
+        for text in restore():
+            self.warn(text)
 
     def _leads_group(self) -> bool:
         return self._worker is not None and self.name in self._worker.membership.members[:1]
@@ -511,6 +518,7 @@ class GroupAgent(ScriptAgent):
 
     def start_worker(self) -> LoopRequest:
         """Start the worker at the first epoch, and return its first request."""
+        self._end_set_up()
         loop, context = self._loop, self._context
         assert loop is not None
         assert self.things is not None
