@@ -128,7 +128,13 @@ class _Joined:
     client: ControlClient
     transports: AgentTransports
     relauncher: Relauncher
-    folder: AgentFolder
+
+    @property
+    def folder(self) -> AgentFolder:
+        """The shared folder of the job's script."""
+        forwarder = self.transports.forwarder_endpoint
+        connect = partial(FetchClient, forwarder, self.key, self.hello.name) if forwarder else None
+        return AgentFolder(self.transports.file_sender.staging_folder, connect)
 
 
 def join_run(
@@ -194,9 +200,7 @@ def _join_once(
         if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
             transports.file_sender.staging_folder = Path(welcome.staging_folder)
         restart = partial(_restart, settings, welcome, root)
-        connect = partial(FetchClient, endpoint, key, name) if forwarder else None
-        folder = AgentFolder(transports.file_sender.staging_folder, connect)
-        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart), folder)
+        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
         if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
             return _host_ranks(parsed, joined, forwarder, rest_s), False
         return _train(job, joined, settings, rest_s, learner)

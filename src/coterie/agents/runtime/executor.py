@@ -59,7 +59,7 @@ class AgentTransports:
         self, address: str, key: JoinKey, own_name: str, inbox: Inbox, forwarder_endpoint: str = ""
     ) -> None:
         self._address, self._key, self._own_name, self._inbox = address, key, own_name, inbox
-        self._forwarder_endpoint = forwarder_endpoint
+        self.forwarder_endpoint = forwarder_endpoint
         self.coordinator_host = host_of(forwarder_endpoint)
         self.encrypts = True  # The job can turn this off before the first group is formed.
         self.file_sender = FileSender()
@@ -92,14 +92,14 @@ class AgentTransports:
 
     def move(self, address: str, coordinator_endpoint: str) -> None:
         """Follow this machine and the coordinator to their current addresses, or raise OSError."""
-        forwarder_endpoint = self._forwarder_endpoint and coordinator_endpoint
-        if (address, forwarder_endpoint) == (self._address, self._forwarder_endpoint):
+        forwarder_endpoint = self.forwarder_endpoint and coordinator_endpoint
+        if (address, forwarder_endpoint) == (self._address, self.forwarder_endpoint):
             return
         self.coordinator_host = host_of(forwarder_endpoint)
         if self._p2p_transport is not None:
             self._p2p_transport.coordinator_host = self.coordinator_host
             self._p2p_transport.links.move(address, self.coordinator_host)
-        self._address, self._forwarder_endpoint = address, forwarder_endpoint
+        self._address, self.forwarder_endpoint = address, forwarder_endpoint
 
     def introduce(self, contacts: Iterable[str]) -> None:
         """Let these agents connect, and connect to them in the background."""
@@ -148,7 +148,7 @@ class AgentTransports:
     def connect_to_server(self, server_address: str) -> ServerTransport:
         """Connect to the server at host:port#key. The caller must close the connection."""
         return ServerTransport(
-            server_address, self._key, self._own_name, self._inbox, self._forwarder_endpoint
+            server_address, self._key, self._own_name, self._inbox, self.forwarder_endpoint
         )
 
     def pipeline(

@@ -18,7 +18,7 @@ from coterie.runs.folder.written_files import stamp_of
 from coterie.transport.fetch.files import extends
 
 KEPT_FOLDER = "earlier-files"
-OUTSIDE_FOLDER = ".outside"  # has the files from outside the project, named after their paths
+OUTSIDE_FOLDER = ".outside"  # has the files from outside the project, under their absolute paths
 STARTING, TRAINING = ".starting", ".training"  # mark a folder whose attempt has not been settled
 
 
@@ -90,7 +90,7 @@ class KeptFiles:
         """Return where a file is kept."""
         if path.is_relative_to(self._project):
             return self.folder / path.relative_to(self._project)
-        return self.folder / OUTSIDE_FOLDER / quote(os.fsencode(path.parent), safe="") / path.name
+        return self.folder.joinpath(OUTSIDE_FOLDER, quote(path.anchor, safe=""), *path.parts[1:])
 
     def _pairs(self) -> Iterator[tuple[Path, Path]]:
         for folder, _, names in os.walk(self.folder):
@@ -98,10 +98,11 @@ class KeptFiles:
                 kept = Path(folder, name)
                 if name.startswith(".") and name.endswith(".partial"):
                     continue
-                if kept.parent.parent == self.folder / OUTSIDE_FOLDER:
-                    yield kept, Path(unquote(kept.parent.name, errors="surrogateescape"), name)
+                first, *rest = kept.relative_to(self.folder).parts
+                if first == OUTSIDE_FOLDER:
+                    yield kept, Path(unquote(rest[0]), *rest[1:])
                 else:
-                    yield kept, self._project / kept.relative_to(self.folder)
+                    yield kept, self._project.joinpath(first, *rest)
 
 
 def settle_kept_files(root: Path, project: Path, running: str = "") -> list[str]:

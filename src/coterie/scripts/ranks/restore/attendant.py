@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import psutil
 
@@ -92,6 +93,6 @@ class Attendant:
 def _written_bytes() -> int:
     """Return what this process has written. macOS counts that only for the whole machine."""
     with suppress(psutil.Error, OSError, AttributeError):
-        counters = getattr(psutil.Process(), "io_counters", psutil.disk_io_counters)()
+        counters: Any = getattr(psutil.Process(), "io_counters", psutil.disk_io_counters)()
         return int(getattr(counters, "write_chars", counters.write_bytes))
     return 0

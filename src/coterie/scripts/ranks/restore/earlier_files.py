@@ -29,6 +29,7 @@ from coterie.scripts.write_watcher import current_watcher, is_unwatched, unwatch
 
 MAX_READS = 1000  # Only the newest files are remembered, because a dataset may have millions.
 CODE_SUFFIXES = (".py", ".pyc", ".so", ".pyd", ".dll", ".dylib")
+CACHE_FOLDERS = ("site-packages", "__pycache__", "torchinductor_")
 SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/")
 _EVENTS = frozenset({"open", "os.remove", "os.rename", "os.truncate", "shutil.rmtree"})
 
@@ -205,7 +206,7 @@ class EarlierFiles:
 
     def _is_cache(self, path: str) -> bool:
         is_hidden = f"{os.sep}." in path and not self._is_in_project(path)
-        return is_hidden or "site-packages" in path or "__pycache__" in path
+        return is_hidden or any(each in path for each in CACHE_FOLDERS)
 
     def _is_in_project(self, path: str) -> bool:
         return Path(path).is_relative_to(self._project)
