@@ -14,13 +14,21 @@ from pathlib import Path
 import psutil
 
 from coterie.agents.runtime.preemption import before_leaving
+from coterie.runs.folder.run_folder import first_step_s
 from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.scripts.ranks.restore.earlier_files import EarlierFiles
-from coterie.scripts.write_watcher import WriteWatcher, unwatched
+from coterie.scripts.ranks.restore.quiet import QuietScript
+from coterie.scripts.write_watcher import WriteWatcher, is_unwatched, unwatched
 from coterie.transport.fetch.client import FetchClient
+
+DELETED_WARNING = (
+    "{path} was deleted while a returning script set itself up, and Coterie has put back the files "
+    "from before that start. If the set-up empties its folder with a command such as `rm`, newer "
+    "files are lost. Use `shutil.rmtree` instead, which Coterie intercepts."
+)
 
 
 @dataclass(frozen=True)
@@ -54,7 +62,8 @@ class AgentFolder:
             if (files := self._local_files()) is None:
                 return list
             WriteWatcher(files).install()
-            return _guard_set_up(files, files.folder.with_name(KEPT_FOLDER) / name)
+            is_returning = not is_resumed and first_step_s(files.folder.parent) is not None
+            return _guard_set_up(files, files.folder.with_name(KEPT_FOLDER) / name, is_returning)
         sync = FolderSync(self.connect(), Path.cwd(), is_main)
         script = os.getpid(), threading.get_ident()
 
@@ -68,33 +77,54 @@ class AgentFolder:
         before_leaving.append(sync.close)
         WriteWatcher(sync.files, is_main, catch_up).install()
         sync.start()
-        return _guard_set_up(sync.files, sync.files.folder / KEPT_FOLDER / name)
+        is_returning = not is_resumed and bool(sync.files.paths())
+        return _guard_set_up(sync.files, sync.files.folder / KEPT_FOLDER / name, is_returning)
 
     def _local_files(self) -> WrittenFiles | None:
         staging = self.staging_folder
         return WrittenFiles(Path.cwd(), staging.with_name(RECORDS_FOLDER)) if staging else None
 
 
-def _guard_set_up(files: WrittenFiles, root: Path) -> Callable[[], list[str]]:
-    """Keep the files that were written before this process began, while the script sets up."""
+def _guard_set_up(files: WrittenFiles, root: Path, is_returning: bool) -> Callable[[], list[str]]:
+    """Keep the run's files while the script sets up, and return the function that ends this."""
     with unwatched():
         warnings = settle_kept_files(root, files.project)
         changed_s, began_s = dict[str, float](), psutil.Process().create_time()
         for path in files.paths():
             with suppress(OSError):
                 changed_s[path] = os.path.getmtime(path)
-    if not (paths := tuple(path for path, at_s in changed_s.items() if at_s < began_s)):
+    paths = tuple(path for path, at_s in changed_s.items() if at_s < began_s)
+    if not (paths or is_returning):
         return lambda: warnings
-    settings = SnapshotSettings(
-        files.folder, earlier_since_s=min(changed_s.values()), earlier_files=paths
-    )
+    since_s = min(changed_s.values(), default=began_s)
+    settings = SnapshotSettings(files.folder, earlier_since_s=since_s, earlier_files=paths)
     earlier = EarlierFiles(settings, root / time.strftime("%Y-%m-%d-%H%M%S"))
+    quiet = None
+    if is_returning:  # The main process may be writing to the same folder.
+        earlier.close()  # Its links still cover what a subprocess deletes.
+        quiet = QuietScript(lambda path: not is_unwatched() and _is_watched(files, path))
+        quiet.protect_files()
 
     def end() -> list[str]:
         earlier.close()
-        earlier.put_back(0.0, only_missing=True)
         with unwatched():
-            earlier.kept.drop_others()  # The main process may have replaced them meanwhile.
+            if quiet is not None:
+                quiet.close()
+                earlier.kept.drop(lambda path: not files.records.get(_name(files, path)))
+            if (back := earlier.put_back(0.0, only_missing=True)) and quiet is not None:
+                warnings.append(DELETED_WARNING.format(path=_name(files, back[0])))
+            # The main process may have replaced files meanwhile.
+            earlier.kept.drop(lambda path: path not in earlier.kept.touched and path.exists())
             return [*warnings, *settle_kept_files(root, files.project)]
 
     return end
+
+
+def _name(files: WrittenFiles, path: str | Path) -> str:
+    """Return a path relative to the project folder, or "" if it lies outside."""
+    is_inside = Path(path).is_relative_to(files.project)
+    return Path(path).relative_to(files.project).as_posix() if is_inside else ""
+
+
+def _is_watched(files: WrittenFiles, path: str) -> bool:
+    return bool(name := _name(files, path)) and files.is_watched(name)

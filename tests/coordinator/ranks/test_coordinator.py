@@ -366,7 +366,7 @@ def test_an_interrupt_waits_for_the_handlers_of_all_ranks():
     cluster.report("pc", exits={1: DONE})
     cluster.wait(2)
     assert cluster.run.is_done
-    assert "has not saved" in cluster.run.summary().notes[-1]
+    assert "cannot restore" in cluster.run.summary().notes[-1]
 
 
 def test_a_script_that_ends_because_a_machine_leaves_has_not_finished():

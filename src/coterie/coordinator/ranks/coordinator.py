@@ -44,7 +44,7 @@ HANDLER_NOTE = (
     f"{HANDLER_S:.0f} s."
 )
 UNSAVED_NOTE = (
-    "Coterie has not saved this script's state. With --resume, the script starts again, and "
+    "Coterie cannot restore this script's state. With --resume, the script starts again, and "
     "continues only if it loads its own checkpoint."
 )
 NO_STEP_NOTE = (
@@ -323,7 +323,8 @@ class RanksCoordinator(BaseCoordinator[RanksRun]):
         if not failure.is_from_own_checkpoint:
             self._num_fruitless = 1 if has_advanced else self._num_fruitless + 1
         if run.stop_reason:
-            run.outbox.log(events.RunWarning(text=failure.cause))
+            if not (self._should_terminate(attempt) and failure.is_consequence):
+                run.outbox.log(events.RunWarning(text=failure.cause))
             self._end("")
         elif not failure.may_retry or self._should_stop:
             run.fail(f"{failure.cause} {failure.remedy}".strip())

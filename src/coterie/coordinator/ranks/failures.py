@@ -33,6 +33,7 @@ class Failure:
     is_from_skipping: bool = False  # the finished steps of a checkpoint
     is_from_own_checkpoint: bool = False  # of the script, in place of which Coterie's may work
     is_from_network: bool = False
+    is_consequence: bool = False  # of another rank's normal end
     full_agent: str = ""  # has run out of memory
     unfit_agent: str = ""  # cannot run the script, although other agents can
 
@@ -49,7 +50,9 @@ def find_failure(run: RanksRun, attempt: Attempt) -> Failure:
     if end.fault == "network":
         if finished := [number for number, each in attempt.exits.items() if not each.code]:
             remedy = "Give all ranks the same number of batches and collectives."
-            return Failure(f"{cause} Rank {finished[0]} had already ended.", False, remedy)
+            return Failure(
+                f"{cause} Rank {finished[0]} had already ended.", False, remedy, is_consequence=True
+            )
         return Failure(cause, remedy=NETWORK_REMEDY, is_from_network=True)
     if end.fault == "memory":
         can_move = len(run.statuses) > 1 and attempt.ranks[agent] != [0]

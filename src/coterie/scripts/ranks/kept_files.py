@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote, unquote
@@ -27,14 +27,14 @@ class KeptFiles:
 
     def __init__(self, folder: Path, project: Path) -> None:
         self.folder, self._project, self._marker = folder, project, STARTING
-        self._touched: set[Path] = set()  # by this process
+        self.touched: set[Path] = set()  # by this process
 
     def keep(self, path: Path, may_copy: bool = True, will_change: bool = False) -> None:
         """Keep the present version of a file, unless an earlier one is kept already."""
         kept = self.kept_path(path)
         kept.parent.mkdir(parents=True, exist_ok=True)
         (self.folder / self._marker).touch()
-        self._touched |= {path} if may_copy else set()
+        self.touched |= {path} if may_copy else set()
         with suppress(OSError):  # It exists, or this file system has no links.
             os.link(path, kept)
         if (will_change and path.samefile(kept)) if kept.exists() else may_copy:
@@ -76,10 +76,10 @@ class KeptFiles:
                     kept.unlink()
         return [path for _, path in self._pairs()]
 
-    def drop_others(self) -> None:
-        """Drop the kept files that exist again, and that this process was not seen to change."""
+    def drop(self, is_unwanted: Callable[[Path], bool]) -> None:
+        """Drop the kept versions of the files for which a function returns True."""
         for kept, path in self._pairs():
-            if path not in self._touched and path.exists():
+            if is_unwanted(path):
                 kept.unlink(missing_ok=True)
 
     def discard(self) -> None:

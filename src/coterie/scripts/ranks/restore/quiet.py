@@ -14,7 +14,7 @@ import shutil
 import sys
 import tempfile
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -28,10 +28,13 @@ _open, _remove = io.open, os.remove
 
 
 class QuietScript:
-    """Watches a script's files from its first line, and silences it from `begin` to `close`."""
+    """Watches a script's files from its first line, and silences it from `begin` to `close`.
 
-    def __init__(self) -> None:
-        self._pid = os.getpid()
+    Only the paths for which `may_protect` returns True are protected.
+    """
+
+    def __init__(self, may_protect: Callable[[str], bool] = lambda path: True) -> None:
+        self._pid, self._may_protect = os.getpid(), may_protect
         self._is_quiet = self._is_skipping = False
         self._files = weakref.WeakKeyDictionary[Any, str]()  # are open for writing
         self._silenced: list[tuple[weakref.ref[Any], int]] = []  # with a copy of the descriptor
@@ -77,6 +80,10 @@ class QuietScript:
             self._silence(self._stack.enter_context(_open(descriptor, "wb", closefd=False)))
         self._is_quiet, self._is_skipping = True, is_skipping
 
+    def protect_files(self) -> None:
+        """Protect the script's files from now on, but leave its output alone."""
+        self._is_quiet = True
+
     def end_skipping(self) -> None:
         """Delete the results that the script has written while it had the wrong weights."""
         for path, is_result in self._created.items() if self._is_skipping else ():
@@ -120,7 +127,7 @@ class QuietScript:
 
     def _is_protected(self, path: str) -> bool:
         is_new = any(str(each) in self._created for each in (path, *Path(path).parents))
-        return os.path.lexists(path) and not is_new
+        return os.path.lexists(path) and not is_new and self._may_protect(path)
 
     def _may_write(self, path: str, truncates: bool, is_result: bool = False) -> bool:
         if path and not os.path.lexists(path):
