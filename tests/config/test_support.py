@@ -57,6 +57,7 @@ FEATURES = {
     "share_data": {"share_data": True},
     "backup_on": {"backup_on": "laptop"},
     "ranks": {"ranks": 2},
+    "restore_from": {"restore_from": "script"},
     "script_mode": {"script_mode": "real-ranks"},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},

@@ -115,9 +115,11 @@ def test_the_files_of_a_main_process_follow_it_and_end_on_the_users_machine(tmp_
 
 def test_a_resumed_script_with_shared_batches_keeps_what_its_set_up_deletes(desk):
     (desk.folder / "train.py").write_text("""
-import os, shutil, coterie, torch
+import os, shutil, time, coterie, torch
 me, model = coterie.join(), torch.nn.Linear(2, 1)
 shutil.rmtree("out", ignore_errors=True), os.mkdir("out")
+if os.path.exists("interrupts"):
+    open("runs/train/.stop", "w").close(), time.sleep(1000)
 open("out/log.txt", "w").close()
 loader = torch.utils.data.DataLoader(torch.ones(16, 2), 8)
 model, optimizer, loader = me.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
@@ -129,6 +131,10 @@ for epoch in me.epochs(3):
         log.write(str(epoch))
 """)
     assert desk.run("run", "--agents", 1, "--set", "until.steps=3", "train.py").code == 0
+    (desk.folder / "interrupts").touch()
+    assert desk.run("run", "--agents", 1, "--resume", "train.py").code == 130
+    assert (desk.folder / "out/best.pt").exists()
+    (desk.folder / "interrupts").unlink()
     end = desk.run("run", "--agents", 1, "--resume", "--set", "until.steps=9", "train.py")
     assert end.code == 0, end.err
     assert torch.load(desk.folder / "out/best.pt") == 0

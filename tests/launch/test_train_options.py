@@ -22,7 +22,7 @@ def test_job_keys_take_effect(tmp_path):
 
 def test_every_job_key_is_an_argument_or_belongs_to_another_kind_of_run():
     others = {"task", "optimizer", "batch", "until", "script", "ranks", "federation", "privacy"}
-    others |= {"script_mode", "loss_reduction", "job_files"}
+    others |= {"script_mode", "restore_from", "loss_reduction", "job_files"}
     assert Job.model_fields.keys() - TrainOptions.__optional_keys__ == others
 
 

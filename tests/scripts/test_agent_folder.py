@@ -6,10 +6,9 @@ import sys
 import pytest
 
 PROLOGUE = """
-import os, shutil, sys, psutil
+import os, shutil, sys
 from pathlib import Path
 from coterie.scripts.agent_folder import AgentFolder
-psutil.Process.create_time = lambda self: float("inf")
 end_set_up = AgentFolder(Path("runs/a/.incoming").absolute(), None).watch_script(bool, False, "a")
 """
 STEP = '{"seq": 0, "time_s": 1.0, "kind": "progress"}\n'

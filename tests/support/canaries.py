@@ -11,6 +11,7 @@ import json
 import os
 import re
 import runpy
+import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -46,6 +47,7 @@ from coterie.transport.fetch.shared_folder import OFFERS, Entries, Entry, KnownV
 from coterie.transport.fetch.source_pipe import SAMPLES_SERVICE
 
 TIMEOUT_S = 120.0
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 BACKUP = "laptop"
 PRIVATE_FILES = (
     *("config.json", "database_config.json", "tokenizer_config.json", "adapter_config.json"),
@@ -143,7 +145,12 @@ class Project:
             if is_split:
                 train_split(folder, None)
             else:
-                CoordinatorProcess(folder, os.getpid(), None).serve()
+                handlers = {each: signal.getsignal(each) for each in STOP_SIGNALS}
+                try:
+                    CoordinatorProcess(folder, os.getpid(), None).serve()
+                finally:  # The coordinator's handlers would end this process later.
+                    for number, handler in handlers.items():
+                        signal.signal(number, handler)
         return visits[0].result()
 
     def visit_server(self, source: Source, role: str, ships_code: bool) -> Visit:

@@ -27,7 +27,7 @@ SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for 
 
 EVERYDAY, OTHERS = "Options", "More options"
 _TRAINING = {
-    "Several agents": "agents strategy exact ranks script-mode stages memory speeds",
+    "Several agents": "agents strategy exact ranks script-mode restore-from stages memory speeds",
     "Other machines": "invite share-data backup-on no-encrypt key-minutes keys",
     "Resuming": "resume resume-from continue",
 }
@@ -56,7 +56,7 @@ OPTION_SECTIONS = {
     "federate": {EVERYDAY: "simulate invite resume set", **_TRAINING},
     "join": {
         EVERYDAY: "at key accept-code name stay wait",
-        "This machine": "all-gpus memory threads root allow",
+        "This machine": "all-gpus memory threads root allow only",
         "Federated learning": "data yes edge",
     },
     "init": {

@@ -16,7 +16,7 @@ import socket
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -66,13 +66,15 @@ from coterie.runs.checkpoints.staged_files import (
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
+from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import UNAUDITED_KINDS, audit
-from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
 from coterie.runs.log.event_text import Event, printable
 from coterie.runs.log.process_logs import trim_logs
 from coterie.runs.recorder import RunRecorder
+from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
@@ -114,6 +116,8 @@ class CoordinatorProcess:
             self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         self._resume = resume
+        self._written = WrittenFiles(Path.cwd(), run_folder / RECORDS_FOLDER)
+        self._written.remember()
         self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
         self._set_coordinator(after_model_loss, self._past_events)
         if isinstance(self.coordinator.run, Run) and self.job.script is not None:
@@ -288,12 +292,22 @@ class CoordinatorProcess:
     def close(self) -> None:
         """End the processes that this one has started, and close its sockets."""
         self._agents.close()
+        self._put_back_files()
         self._parameter_server.close()
         self._broker.close()
         self._data_source.close()
         self._control_server.close()
         if not self._will_restart:
             remove_keys(self._run_folder)
+
+    def _put_back_files(self) -> None:
+        """Undo the deletions of a restarted script that was killed during its set-up."""
+        kept = self._run_folder / KEPT_FOLDER
+        with suppress(OSError):
+            for root in (*kept.iterdir(), kept):  # With shared batches, each agent has a folder.
+                for text in settle_kept_files(root, Path.cwd()):
+                    print(f"{WARNING_PREFIX}{text}", file=sys.stderr)
+            self._written.reclaim()
 
     def _receive_messages(self) -> None:
         for name, message in self._connections.receive():

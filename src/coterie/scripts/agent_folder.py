@@ -7,15 +7,13 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
-
 from coterie.agents.runtime.preemption import before_leaving
 from coterie.runs.folder.run_folder import first_step_s
-from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
+from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles, stamp_of
 from coterie.scripts.folder_sync import FolderSync
 from coterie.scripts.ranks.contract import SnapshotSettings
 from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
@@ -62,8 +60,8 @@ class AgentFolder:
             if (files := self._local_files()) is None:
                 return list
             WriteWatcher(files).install()
-            is_returning = not is_resumed and first_step_s(files.folder.parent) is not None
-            return _guard_set_up(files, files.folder.with_name(KEPT_FOLDER) / name, is_returning)
+            root, since_s = files.folder.with_name(KEPT_FOLDER), first_step_s(files.folder.parent)
+            return _guard_set_up(files, root / name, since_s, is_resumed)
         sync = FolderSync(self.connect(), Path.cwd(), is_main)
         script = os.getpid(), threading.get_ident()
 
@@ -77,30 +75,31 @@ class AgentFolder:
         before_leaving.append(sync.close)
         WriteWatcher(sync.files, is_main, catch_up).install()
         sync.start()
-        is_returning = not is_resumed and bool(sync.files.paths())
-        return _guard_set_up(sync.files, sync.files.folder / KEPT_FOLDER / name, is_returning)
+        since_s = min(_change_times_s(sync.files), default=None)
+        return _guard_set_up(
+            sync.files, sync.files.folder / KEPT_FOLDER / name, since_s, is_resumed
+        )
 
     def _local_files(self) -> WrittenFiles | None:
         staging = self.staging_folder
         return WrittenFiles(Path.cwd(), staging.with_name(RECORDS_FOLDER)) if staging else None
 
 
-def _guard_set_up(files: WrittenFiles, root: Path, is_returning: bool) -> Callable[[], list[str]]:
-    """Keep the run's files while the script sets up, and return the function that ends this."""
+def _guard_set_up(
+    files: WrittenFiles, root: Path, since_s: float | None, is_resumed: bool
+) -> Callable[[], list[str]]:
+    """Keep the run's files while the script sets up, and return the function that ends this.
+
+    `since_s` is the Unix time from which files may be results, or None if the run is new.
+    """
+    if since_s is None:
+        return list
     with unwatched():
-        warnings = settle_kept_files(root, files.project)
-        changed_s, began_s = dict[str, float](), psutil.Process().create_time()
-        for path in files.paths():
-            with suppress(OSError):
-                changed_s[path] = os.path.getmtime(path)
-    paths = tuple(path for path, at_s in changed_s.items() if at_s < began_s)
-    if not (paths or is_returning):
-        return lambda: warnings
-    since_s = min(changed_s.values(), default=began_s)
+        warnings, paths = settle_kept_files(root, files.project), files.paths()
     settings = SnapshotSettings(files.folder, earlier_since_s=since_s, earlier_files=paths)
     earlier = EarlierFiles(settings, root / time.strftime("%Y-%m-%d-%H%M%S"))
     quiet = None
-    if is_returning:  # The main process may be writing to the same folder.
+    if not is_resumed:  # The main process may be writing to the same folder.
         earlier.close()  # Its links still cover what a subprocess deletes.
         quiet = QuietScript(lambda path: not is_unwatched() and _is_watched(files, path))
         quiet.protect_files()
@@ -118,6 +117,10 @@ def _guard_set_up(files: WrittenFiles, root: Path, is_returning: bool) -> Callab
             return [*warnings, *settle_kept_files(root, files.project)]
 
     return end
+
+
+def _change_times_s(files: WrittenFiles) -> list[float]:
+    return [int(stamp.split()[1]) / 1e9 for stamp in map(stamp_of, files.paths()) if stamp]
 
 
 def _name(files: WrittenFiles, path: str | Path) -> str:
