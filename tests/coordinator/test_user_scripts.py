@@ -143,6 +143,17 @@ def test_all_scripts_receive_the_value_of_the_first(harness):
     assert h.messages_of(SharedValue, to="b")[-1] == other
 
 
+def test_the_main_process_decides_until_its_returning_successor_has_joined_the_group(harness):
+    h = harness(2, **SCRIPT_JOB)
+    h.num_script_epochs = 2
+    h.connect().run_until_sent(messages.Block)
+    membership = h.run.membership
+    membership.group = membership.group.model_copy(update={"members": ("b", "a")})
+    membership.group_acks.clear()
+    h.send("a", agreed := SharedValue(key="1.0", value="0"))
+    assert h.messages_of(SharedValue, to="a") == [agreed]
+
+
 def test_only_the_owner_s_scripts_name_trackers(harness):
     h = harness(**SCRIPT_JOB)
     h.run.own_agents = ("b",)

@@ -162,17 +162,28 @@ def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:
-    """Broadcast the value of the first connected member to the group, or send a mean loss."""
-    values, members = run.progress.shared_values, run.membership.members
+    """Broadcast the value of the main process to the group, or send a mean loss."""
+    values = run.progress.shared_values
     if steps := _MEAN_LOSS_KEY.fullmatch(message.key):
         mean = run.progress.step_losses.mean(range(int(steps[1]), int(steps[2])))
         run.outbox.send(name, message.model_copy(update={"value": json.dumps(mean)}))
     elif message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
-    elif name == next((m for m in run.membership.group.members if m in members), name):
+    elif name == (_deciding_agent(run) or name):
         values[message.key] = message.value
         run.outbox.log(events.Agreed(key=message.key, value=message.value))
         run.send_to_group(message)
+
+
+def _deciding_agent(run: Run) -> str:
+    """Return the main agent, or else its successor.
+
+    An agent that is still joining comes last, because it may be waiting for the asking one's state.
+    """
+    progress, membership = run.progress, run.membership
+    joining = progress.late_members - membership.group_acks.keys()
+    names = filter(membership.members.__contains__, membership.group.members)
+    return min(names, key=lambda name: (name != progress.main_agent, name in joining), default="")
 
 
 def _collect_value(
