@@ -280,3 +280,31 @@ def test_a_private_file_that_is_put_back_is_not_shared(restart):
     assert (run.cwd / "out/notes.txt").read_text() == "private"
     files = WrittenFiles(run.cwd, run.cwd / ".coterie")
     assert (files.own("out/notes.txt"), files.own("out/best.pt").state) == (None, "finished")
+
+
+WITHIN_EPOCHS = """
+first, skip = torch.load("last.pt") if os.path.exists("last.pt") else (0, 0)
+for epoch in range(first, 4):
+    for index, batch in enumerate(loader):
+        if index >= skip:
+            train(batch)
+            if (rank, epoch, index) == (0, 1, 3):
+                torch.save([epoch, index + 1], "last.pt")
+    skip = 0
+"""
+
+
+def test_a_script_whose_checkpoint_is_newer_than_coterie_s_stays_at_its_own(tmp_path):
+    path = write_script(tmp_path, WITHIN_EPOCHS)
+    first = Attempt(tmp_path / "first", path, until={"steps": 11}, every_s=0).succeed()
+    run = first.resumed(tmp_path / "run")
+    run.restore = first.folder / "step-8"
+    assert run.succeed().reports("progress")[-1]["has_passed_over"]
+
+
+def test_a_script_that_clears_its_resume_point_on_the_way_is_not_set_back_to_it(tmp_path):
+    path = write_script(tmp_path, WITHIN_EPOCHS)
+    first = Attempt(tmp_path / "first", path, until={"steps": 13}).succeed()
+    (error, *_) = first.resumed(tmp_path / "run").run().reports("error")
+    assert "SkippingFailed" in error
+    assert "`skip`" in error

@@ -128,8 +128,13 @@ class CatchUp:
         """Whether the script has taken the last step that the snapshot covers."""
         return self._has_arrived and self._training.position.num_steps >= self.num_steps
 
-    def describe_start(self, file: str) -> Start:
-        """Compare a script that has read this earlier file with how it began in the first place."""
+    def describe_start(self, file: str, written_s: float) -> Start:
+        """Compare a script with how it began in the first place.
+
+        Args:
+            file: The newest earlier file that it has read.
+            written_s: The Unix time of that file. A later checkpoint may be further in its epoch.
+        """
         training, beginning = self._training, self.beginning
         has_loaded = training.has_loaded_weights or training.has_loaded_optimizer
         return Start(
@@ -137,7 +142,7 @@ class CatchUp:
             has_other_weights=has_loaded and training.weights_digest() != beginning.weights_digest,
             has_moved=loop_indices(False) != beginning.indices,
             has_optimizer_state=training.has_loaded_optimizer,
-            num_passes=self._count_left_out(),
+            num_passes=self._count_left_out() if written_s <= self.record.unix_time_s else None,
         )
 
     def _count_left_out(self) -> int | None:
@@ -257,12 +262,21 @@ class CatchUp:
     def _num_batches(self, source: LoaderPass) -> int:
         return self._position.num_batches.get(source.key, {}).get(source.number, 0)
 
+    def _check_hand_over(self, state: ScriptState, source: LoaderPass) -> None:
+        """Raise Diverged if the script's own way to resume may interfere with the saved state."""
+        if source.first_digest != self._target.first_digest:
+            raise Diverged("its epoch has other batches than before")
+        if names := state.stray_numbers(self._saved):
+            raise Diverged(f"it has changed `{names[0]}` after loading its own checkpoint")
+
     def _arrive(self, source: LoaderPass) -> None:
         record, target, training = self.record, self._target, self._training
         if self.state is None or loop_indices(source.num_fetched > 0) != record.indices:
             raise Diverged("its loops have other indices than before")
         if self.is_skipping and finished_loops() != record.finished_loops:
             raise Diverged("it is in another loop than before")
+        if self._is_handed_over:
+            self._check_hand_over(self.state, source)
         if source.first_digest != target.first_digest:
             self._link.warn(OTHER_DATA_WARNING)
         lost, replaced = self.state.restore(self._saved)

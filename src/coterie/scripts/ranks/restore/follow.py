@@ -400,8 +400,9 @@ class _Follower:
 
     def _describe_start(self, catch_up: CatchUp) -> Start:
         assert self._restart is not None
-        file = self._restart.files.newest_read(catch_up.beginning.unix_time_s)
-        return catch_up.describe_start(file)
+        files = self._restart.files
+        written_s = max(files.newest_reads().values(), default=0.0)
+        return catch_up.describe_start(files.newest_read(catch_up.beginning.unix_time_s), written_s)
 
     def _has_loaded_own(self, catch_up: CatchUp) -> bool:
         """Return whether a script has resumed by itself, although it missed its first batch."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.agents.runtime.script_sigterm import script_sigterm
+from coterie.runs.folder.written_files import timestamp_ns
 from coterie.scripts.ranks.contract import RankLink
 from coterie.scripts.ranks.restore.capture import State
 from coterie.scripts.ranks.restore.logs import log_ends
@@ -151,6 +152,7 @@ class Saver:
             nodes=changes.nodes,
             digests=list(changes.tensors),
             outermost_index=outermost_index(),
+            unix_time_s=timestamp_ns() / 1e9,
             log_ends=log_ends(),
         )
         return vars(record)

@@ -49,6 +49,12 @@ class ScriptState:
         self._changed = set(saved.nodes)
         return sorted({_readable(path) for path in assignment.lost}), assignment.replaced
 
+    def stray_numbers(self, saved: State) -> list[str]:
+        """Name the plain values that have changed since the start, but not in the saved run."""
+        nodes, start = Capture(self._roots(), self._start).changes().nodes, self._start.nodes
+        paths = (nodes.keys() & start.keys()) - saved.nodes.keys()
+        return sorted({_readable(each) for each in paths if start[each].startswith('["scalar"')})
+
     def reset_numbers(self) -> None:
         """Give the script's numbers their first values, so that skipped epochs never stop early."""
         variables = ScriptVariables(inspect.currentframe())

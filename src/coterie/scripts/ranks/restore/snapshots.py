@@ -55,6 +55,7 @@ class RankRecord:
     nodes: dict[str, str]
     digests: list[str]
     outermost_index: int | None = None
+    unix_time_s: float = 0.0
     log_ends: dict[str, list[Any]] = field(default_factory=dict)
 
 
