@@ -24,7 +24,7 @@ for epoch in range(first, 4):
 SET_UP = """
 import shutil
 first = 0
-os.makedirs("out", exist_ok=True)
+rank or os.makedirs("out", exist_ok=True)
 """
 RESUMES = """
 if os.path.exists("last.pt") and {condition}:
