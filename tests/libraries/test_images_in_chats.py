@@ -295,7 +295,8 @@ def test_the_processor_may_have_the_only_template_for_images(tmp_path):
     assert tuple(example["input_ids"][:-2]) == expected
 
 
-def test_a_run_learns_from_images_and_every_command_uses_them(models):
+def test_a_run_learns_from_images_and_every_command_uses_them(models, monkeypatch):
+    monkeypatch.setenv("COTERIE_PRECISION", "float32")  # Some CPUs would train in bfloat16.
     colours = {"red": (255, 0, 0), "blue": (0, 0, 255)}
     images = {name: Image.new("RGB", (16, 16), value) for name, value in colours.items()}
     records = [{"image": image, "prompt": "?", "response": name} for name, image in images.items()]
@@ -310,7 +311,7 @@ def test_a_run_learns_from_images_and_every_command_uses_them(models):
     assert run("predict", "colours", "test.csv").stdout.split()[-2:] == ["blue", "red"]
     Path("held-out.csv").write_text("image,prompt,response\nred.png,?,red\n")
     scores = json.loads(run("evaluate", "colours", "held-out.csv", "--json").stdout)
-    assert scores["test_loss"] == pytest.approx(result.summary["metrics"]["test_loss"], abs=1e-3)
+    assert scores["test_loss"] == pytest.approx(result.summary["best"][0]["value"], abs=1e-3)
     for options in (["--out", "adapter"], ["--out", "merged", "--merge"]):
         assert run("export", "colours", "--to", "huggingface", *options).exit_code == 0
         assert run("chat", options[1], "?", "--image", "red.png").stdout == "red\n"
