@@ -66,7 +66,6 @@ from coterie.runs.checkpoints.staged_files import (
 from coterie.runs.folder.find_run import EVENTS_FILE
 from coterie.runs.folder.liveness import mark_alive
 from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
-from coterie.runs.folder.written_files import RECORDS_FOLDER, WrittenFiles
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.log import events
 from coterie.runs.log.audit import UNAUDITED_KINDS, audit
@@ -116,8 +115,6 @@ class CoordinatorProcess:
             self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
         )
         self._resume = resume
-        self._written = WrittenFiles(Path.cwd(), run_folder / RECORDS_FOLDER)
-        self._written.remember()
         self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
         self._set_coordinator(after_model_loss, self._past_events)
         if isinstance(self.coordinator.run, Run) and self.job.script is not None:
@@ -307,7 +304,7 @@ class CoordinatorProcess:
             for root in (*kept.iterdir(), kept):  # With shared batches, each agent has a folder.
                 for text in settle_kept_files(root, Path.cwd()):
                     print(f"{WARNING_PREFIX}{text}", file=sys.stderr)
-            self._written.reclaim()
+            self._hub.files.reclaim()
 
     def _receive_messages(self) -> None:
         for name, message in self._connections.receive():

@@ -64,8 +64,9 @@ class FolderHub:
     def __init__(
         self, project: Path, run_folder: Path, log: events.Log, is_idle: Callable[[], bool]
     ) -> None:
-        self._files = WrittenFiles(project, run_folder / RECORDS_FOLDER)
-        self._folder = shared.SharedFolder(self._files, HOME, is_hub=True)
+        self.files = WrittenFiles(project, run_folder / RECORDS_FOLDER)
+        self.files.remember()
+        self._folder = shared.SharedFolder(self.files, HOME, is_hub=True)
         self._log, self._is_idle = log, is_idle
         self._peers: dict[str, _Peer] = {}
         self._blocks, self._lock = BlockServer(), threading.Lock()
@@ -116,7 +117,7 @@ class FolderHub:
 
     def outdated_files(self) -> list[str]:
         """Name the files whose newest version was lost with its machine."""
-        return [name for name, each in self._files.records.all().items() if each.is_outdated]
+        return [name for name, each in self.files.records.all().items() if each.is_outdated]
 
     def finish(self, busy_agent: Callable[[], str]) -> None:
         """Wait until the agents have sent their last files, and name those that are missing.
@@ -168,10 +169,10 @@ class FolderHub:
         versions = peer.status.unsent.items()
         if unsent := {n for n, each in versions if peer.received.get(n) != each} - peer.reported:
             peer.reported |= unsent
-            for record in filter(None, map(self._files.own, unsent)):
+            for record in filter(None, map(self.files.own, unsent)):
                 if record.origin == name:
                     with suppress(OSError):
-                        self._files.records.put(replace(record, is_outdated=True))
+                        self.files.records.put(replace(record, is_outdated=True))
             self._new_notes.append(
                 f"{name} has not sent the newest version of {shared.name_files(unsent)}. Only "
                 f"{peer.status.folder} on its machine has it. To send it, join from that folder "
@@ -189,7 +190,7 @@ class FolderHub:
             self.last_sending_s = peer.heard_s
         if gone := peer.reported.difference(status.unsent):
             peer.reported -= gone
-            records = filter(None, map(self._files.own, gone))
+            records = filter(None, map(self.files.own, gone))
             if names := shared.name_files(each.name for each in records if each.origin == agent):
                 self._new_notes.append(f"{agent} has now sent {names}.")
         return shared.FolderOrder(run_id=self._id(), now_ns=now_ns, order=self._order).encode()
@@ -197,7 +198,7 @@ class FolderHub:
     def _id(self) -> str:
         """Return the name under which other machines keep this run's records."""
         if not self._run_id:
-            self._run_id, path = secrets.token_hex(6), self._files.folder / "id"
+            self._run_id, path = secrets.token_hex(6), self.files.folder / "id"
             with suppress(OSError):
                 if not path.exists():
                     path.parent.mkdir(exist_ok=True)
@@ -210,7 +211,7 @@ class FolderHub:
         """Judge the offered files. An agent offers a file again once it has uploaded it."""
         offer, peer = Entries.decode(body), self._peers.setdefault(agent, _Peer(time.monotonic()))
         with self._lock:
-            self._files.close_abandoned(is_idle=bool(self._order))
+            self.files.close_abandoned(is_idle=bool(self._order))
             uploads, peer.uploads = peer.uploads, {}
             entries = [each.model_copy(update={"origin": agent}) for each in offer.entries]
             complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
@@ -264,14 +265,14 @@ class FolderHub:
         if not self._order:
             self._await_earlier_writers(agent)
         with self._lock:
-            self._files.close_abandoned(is_idle=bool(self._order))
-            records = self._files.records.all()
+            self.files.close_abandoned(is_idle=bool(self._order))
+            records = self.files.records.all()
             for record in records.values():
                 if record.state != "moved":
                     with suppress(OSError):  # The script has just deleted it.
                         entries += self._list(record, known)
-            gone = (self._files.exchanged.all().keys() - records.keys()) & known.keys()
-            gone = {name for name in gone if not os.path.lexists(self._files.project / name)}
+            gone = (self.files.exchanged.all().keys() - records.keys()) & known.keys()
+            gone = {name for name in gone if not os.path.lexists(self.files.project / name)}
             entries += [Entry(name=name, state="deleted") for name in gone]
             folders = {f"{each.as_posix()}/" for name in gone for each in Path(name).parents}
             entries += [Entry(name=name, state="moved") for name in folders & records.keys()]
@@ -279,13 +280,13 @@ class FolderHub:
         return Entries(entries=entries).encode()
 
     def _list(self, record: Record, known: dict[str, str]) -> list[Entry]:
-        name, path = record.name, self._files.project / record.name
+        name, path = record.name, self.files.project / record.name
         if not os.path.lexists(path):
             return [Entry(name=name, state="missing")] if name in known else []
-        is_known = known.get(name) == record.version and self._files.own(name)
+        is_known = known.get(name) == record.version and self.files.own(name)
         if is_known or not (entry := self._folder.describe(record)):
             return []
         if entry.state != "link":
             self._blocks.add_described(path, entry.info)
-        self._files.exchanged.put(record)
+        self.files.exchanged.put(record)
         return [entry.model_copy(update={"origin": entry.origin or HOME})]
