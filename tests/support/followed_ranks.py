@@ -18,7 +18,7 @@ from coterie.agents.runtime.script_sigterm import script_sigterm
 from coterie.errors import CheckpointError
 from coterie.runs.folder.written_files import WrittenFiles
 from coterie.scripts.ranks.contract import SnapshotSettings
-from coterie.scripts.ranks.restore import catch_up, saving
+from coterie.scripts.ranks.restore import catch_up, follow, saving
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.write_watcher import WriteWatcher
 from tests.support.forks import PATIENCE_S, await_exit, fork
@@ -116,6 +116,7 @@ class Attempt:
         multiprocessing.set_start_method("fork", force=True)
         sys.argv, sys.path[:0] = [str(self.script), json.dumps(options)], [str(SCRIPTS)]
         catch_up.MAX_REPEATED_S, saving.PATIENCE_S = 0 if self.skips else 1e9, self.patience_s
+        follow.MEETING_S = PATIENCE_S
         link = RecordingLink(self.folder, self.stops and not rank)
         origin = {"is_restoring": bool(self.restore), "earlier_since_s": self.began_s}
         if self.restore and not rank:

@@ -292,7 +292,7 @@ class _Follower:
     def _handler_delay_s(self) -> float:
         if self._quiet is not None:  # A script that is catching up would save the wrong weights.
             return math.inf
-        return MEETING_S if self._saver else 0.0
+        return 0.0 if self._cause else MEETING_S
 
     @property
     def _should_stop(self) -> bool:
