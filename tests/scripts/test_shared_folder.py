@@ -367,3 +367,12 @@ def test_a_file_whose_next_version_was_lost_is_outdated_until_that_arrives(machi
     assert m.hub.outdated_files() == ["shard"]
     m.send()
     assert m.hub.outdated_files() == []
+
+
+def test_a_file_that_arrives_after_it_was_reported_as_open_is_not_lost(machines, monkeypatch):
+    m = machines
+    m.run("laptop", "write('log')")
+    m.syncs["laptop"]._report(shared_folder.FolderStatus(unsent={"log": ""}))
+    m.send()
+    monkeypatch.setattr(script_files, "SILENCE_S", 0.0)
+    assert "has not sent" not in m.screen

@@ -217,7 +217,10 @@ class FolderHub:
             complete = {key: entry for key, (entry, missing) in uploads.items() if not missing}
             verdicts = [self._judge(e, peer, complete, offer.is_last_chance) for e in entries]
             judged = zip(entries, verdicts, strict=True)
-            peer.received |= {e.name: e.version for e, v in judged if v == "done" and e.version}
+            arrived = {e.name: e.version for e, v in judged if v == "done" and e.version}
+            peer.received |= arrived
+            for name in arrived.keys() & peer.status.unsent.keys():  # It was open at that report.
+                peer.status.unsent[name] = peer.status.unsent[name] or arrived[name]
             for key in uploads.keys() - peer.uploads.keys():
                 (self._folder.incoming / key).unlink(missing_ok=True)
             self._new_notes.extend(self._folder.take_notes())
