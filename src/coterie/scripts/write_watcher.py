@@ -128,7 +128,7 @@ class WriteWatcher:
         }
 
     def install(self) -> None:
-        """Watch the rest of the process, including the exit handlers that are added later."""
+        """Start watching this process's writes, including those of the script's exit handlers."""
         handlers = self._handlers
 
         def audit(event: str, args: tuple[Any, ...]) -> None:
@@ -391,7 +391,7 @@ class WriteWatcher:
             self.files.records.put(Record(name, "withheld", stamp, reason=reason))
 
     def _has_room(self, name: str) -> bool:
-        """Count a new file. A crowded folder, such as a dataset, leaves room for the others."""
+        """Return whether a file fits within `MAX_FILES`. A full folder does not block others."""
         parents = Path(name).parents
         if self.files.records.get(name) is not None:
             return True

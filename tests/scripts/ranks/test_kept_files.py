@@ -1,5 +1,7 @@
 """Earlier versions of a script's files survive whatever its restart does to them."""
 
+import errno
+
 import pytest
 
 from coterie.scripts.ranks.kept_files import KeptFiles, settle_kept_files
@@ -43,3 +45,17 @@ def test_a_deleted_file_returns_only_if_the_script_took_no_step(kept, best, has_
     assert len(settle(kept)) == has_trained
     assert (kept.kept_path(best) if has_trained else best).read_text() == "good"
     assert settle(kept) == []
+
+
+def test_a_file_that_a_full_disk_has_refused_is_not_discarded(kept, best, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    kept.keep(best)
+    best.unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.copy2", refuse)
+        assert kept.put_back() == []
+    kept.discard()
+    assert settle(kept) == []
+    assert best.read_text() == "good"

@@ -37,7 +37,7 @@ class StalledRanks:
         return True
 
     def _awaited(self, attempt: Attempt) -> dict[str, str]:
-        """Return where the ranks stand that do not wait for others, or else all ranks."""
+        """Return the current line of each rank that holds up the others, or of all if unknown."""
         places, awaited = dict[str, str](), dict[str, str]()
         for name, ranks in attempt.ranks.items():
             status = self._run.statuses.get(name)

@@ -111,7 +111,7 @@ def _own_loader(_: AdaptedScript, get: Original, trainer: Any) -> Any:
 def _set_attribute(
     script: AdaptedScript, assign: Original, trainer: Any, name: str, value: Any
 ) -> None:
-    """Warn of a stop that was not foreseen. Agreeing after every batch would cost a round trip."""
+    """Warn if the script sets `should_stop` at a point where the agents do not synchronise it."""
     if name == "should_stop" and value and is_called_by_script():
         fit = script.state(LightningFit)
         if fit.has_begun and not fit.may_stop_alone:

@@ -28,6 +28,7 @@ class KeptFiles:
     def __init__(self, folder: Path, project: Path) -> None:
         self.folder, self._project, self._marker = folder, project, STARTING
         self.touched: set[Path] = set()  # by this process
+        self._has_failed = False  # to put back a file
 
     def keep(self, path: Path, may_copy: bool = True, will_change: bool = False) -> None:
         """Keep the present version of a file, unless an earlier one is kept already."""
@@ -48,7 +49,7 @@ class KeptFiles:
         """Put back the files that were written since a Unix time, and return their paths."""
         paths = []
         for kept, path in self._pairs():
-            with suppress(OSError):
+            try:
                 if kept.stat().st_mtime < since_s:
                     continue
                 if not path.exists():
@@ -60,6 +61,8 @@ class KeptFiles:
                 elif stamp_of(path) != stamp_of(kept):
                     _overwrite(path, kept)
                 paths.append(path)
+            except OSError:
+                self._has_failed |= kept.exists()
         return paths
 
     def begin_training(self) -> None:
@@ -83,8 +86,9 @@ class KeptFiles:
                 kept.unlink(missing_ok=True)
 
     def discard(self) -> None:
-        """Delete all kept files."""
-        shutil.rmtree(self.folder, ignore_errors=True)
+        """Delete all kept files, unless one could not be put back, as on a full disk."""
+        if not self._has_failed:
+            shutil.rmtree(self.folder, ignore_errors=True)
 
     def kept_path(self, path: Path) -> Path:
         """Return where a file is kept."""
@@ -139,7 +143,7 @@ def _size(path: Path) -> int:
 
 
 def _overwrite(path: Path, kept: Path) -> None:
-    """Write into the file itself, which the script may hold open."""
+    """Overwrite a file in place instead of replacing it, because the script may hold it open."""
     with kept.open("rb") as source, path.open("r+b") as target:
         shutil.copyfileobj(source, target)
         target.truncate()

@@ -391,6 +391,6 @@ class SharedFolder:
 
 
 def in_order(entries: Iterable[Entry]) -> Sequence[Entry]:
-    """Put files before the links to them, and before the deletion of their predecessors."""
+    """Sort entries so that new files arrive before links are made or old files are deleted."""
     order = {"link": 1, "deleted": 2, "missing": 2, "moved": 3}
     return sorted(entries, key=lambda entry: (order.get(entry.state, 0), entry.written_ns))
