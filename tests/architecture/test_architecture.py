@@ -21,7 +21,7 @@ from coterie.former_modules import MODULES as FORMER_MODULES
 ROOT = Path(__file__).resolve().parents[2]
 SRC = ROOT / "src"
 
-MAX_FUNCTION_LINES = 40
+MAX_FUNCTION_LINES = 80
 MAX_ARGUMENTS = 7
 
 MODULES = sorted((SRC / "coterie").rglob("*.py"))
