@@ -49,7 +49,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "coterie"))
 
 gc.set_threshold(50_000)  # With the default, garbage collection takes a tenth of the time.
 
-pytest_plugins = ["tests.support.coordinator_harness"]
+pytest_plugins = ["tests.support.coordinator_harness", "tests.support.costs"]
 SOURCES = Path(__file__).parents[1] / "src"
 
 # Samples come from a slow disk: devices are then worth adding up, however few cores there are.
