@@ -200,7 +200,9 @@ class Desk:
     def coordinator(self) -> psutil.Process:
         """Return the process of the coordinator."""
         return next(
-            p for p in self.processes() if "coterie.launch.coordinator_process" in p.cmdline()
+            p
+            for p in self.processes()
+            if "coterie.launch.processes.coordinator_process" in p.cmdline()
         )
 
     def processes(self) -> list[psutil.Process]:

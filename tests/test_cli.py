@@ -26,8 +26,8 @@ from coterie.config.cluster import JobStepCost
 from coterie.config.job import Job
 from coterie.engines.simulation import plan_and_simulate
 from coterie.errors import CoterieError, JobError, TrainingError
-from coterie.launch import agent_process as process
-from coterie.launch import demo
+from coterie.launch.demos import demo
+from coterie.launch.processes import agent_process as process
 from coterie.machine import doctor, parent_process, resources
 from coterie.monitor import screen
 from coterie.runs.checkpoints.checkpoint import save
@@ -81,7 +81,7 @@ class FakeLaunch:
 @pytest.fixture
 def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
     fake = FakeLaunch()
-    module = ModuleType("coterie.launch.choose_trainer")
+    module = ModuleType("coterie.launch.start.choose_trainer")
     module.launch = fake  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, module.__name__, module)
     return fake
@@ -528,7 +528,7 @@ class TestRun:
         self, script: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         fake = FakeLaunch()
-        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
+        monkeypatch.setattr("coterie.launch.start.choose_trainer.launch", fake)
         ours = ("--agents", 2, "--strategy", "diloco(8)", "--set", "agents.remote=1", "--json")
         result = coterie("run", *ours, "--runs", tmp_path, script, "--json", "--lr", 0.1, "x")
         assert (result.exit_code, last_json(result)["seconds"]) == (0, 2.0)
@@ -567,7 +567,7 @@ class TestRun:
     ) -> None:
         (runs / "train").mkdir(parents=True)
         fake = FakeLaunch()
-        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
+        monkeypatch.setattr("coterie.launch.start.choose_trainer.launch", fake)
         coterie("run", "--runs", runs, "--name", "train", *words, script)
         assert fake.resume in (runs / origin, Path(origin))
 
@@ -770,7 +770,7 @@ class TestUp:
         CoordinatorKeys.make().join_key.write(tmp_path / "join.key")
         run = {"kind": "run", "time_s": 1.0, "endpoint": "192.0.2.7:7000", "folder": str(tmp_path)}
         fake = FakeLaunch(events=[run])
-        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
+        monkeypatch.setattr("coterie.launch.start.choose_trainer.launch", fake)
         options = ("--set", "agents.remote=1", "--set", "listen=192.0.2.7:7000")
         reply = coterie(command, *options, script, "--lr", 0.1)
         assert "  coterie join 192.0.2.7:7000 --key " in reply.stdout
@@ -786,7 +786,7 @@ class TestUp:
     ) -> None:
         script, fake = tmp_path / "train.py", FakeLaunch()
         script.write_text("import coterie")
-        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
+        monkeypatch.setattr("coterie.launch.start.choose_trainer.launch", fake)
         coterie(command, script, "--epochs", 5)
         assert (fake.job.script.args, fake.job.until) == (["--epochs", "5"], {})
         coterie(command, "--epochs", 5, script)

@@ -115,7 +115,7 @@ class Running:
         if told:
             return told[-1]
         command = psutil.Process(self.pid("agent-0")).parent().parent()
-        module = "coterie.launch.coordinator_process"
+        module = "coterie.launch.processes.coordinator_process"
         return next(child.pid for child in command.children() if module in child.cmdline())
 
     def work_times(self, member: str) -> list[float]:

@@ -238,7 +238,7 @@ def coordinator_of(run: Running) -> psutil.Process:
     command = psutil.Process(run.command.pid)
     for process in command.children(recursive=True):
         with suppress(psutil.Error):
-            if "coterie.launch.coordinator_process" in process.cmdline():
+            if "coterie.launch.processes.coordinator_process" in process.cmdline():
                 return process
     return command
 

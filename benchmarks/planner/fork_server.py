@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import torch
 
-import coterie.launch.agent_process
+import coterie.launch.processes.agent_process
 import coterie.machine.throttle  # noqa: F401
 from coterie import cli
 

@@ -28,10 +28,10 @@ from torch.nn.utils.rnn import pad_sequence
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.post_training.tasks import STUDENT, as_chat, load_model
 from coterie.config.job import parse_job
-from coterie.llm.chat_examples import IGNORED, Example
-from coterie.llm.model import adapter_weights
+from coterie.llm.models.model import adapter_weights
 from coterie.llm.objectives.grpo import advantages
 from coterie.llm.post_training.samples import Sample
+from coterie.llm.training_data.chat_examples import IGNORED, Example
 from coterie.stages.post_training.preferences import PreferenceTask
 from coterie.stages.post_training.task import IS_TEACHER, ObjectiveTask
 from coterie.stages.post_training.teacher import TeacherModel

@@ -27,7 +27,7 @@ from benchmarks.common.report import make_parser, print_table
 from benchmarks.reinforcement.solve import EXAMPLES
 from coterie.config.job import Agents, Drill, load_job
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import CgroupThrottle
 from coterie.runs.log.audit import audit

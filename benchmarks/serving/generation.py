@@ -21,7 +21,7 @@ import torch
 
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from coterie.data.pretrained.model_files import download
-from coterie.llm.chat_prompt import render_prompt
+from coterie.llm.chat.chat_prompt import render_prompt
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.serving.loading.load_engine import load_engine

@@ -36,7 +36,7 @@ def replica(name: str) -> None:
     import torch
     from torch import nn
 
-    from coterie.launch.stage_agent import run_local_agent
+    from coterie.launch.processes.stage_agent import run_local_agent
     from coterie.runs.signature import InputTensor, Signature
     from coterie.serving.http.app import ServingApp
     from coterie.serving.inputs.made_up_inputs import find_outputs

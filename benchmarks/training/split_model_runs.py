@@ -19,7 +19,7 @@ import yaml
 
 from benchmarks.common.report import Row
 from benchmarks.testbed import Bed, Host, testbed
-from coterie.launch.stage_agent import SERVICES
+from coterie.launch.processes.stage_agent import SERVICES
 from coterie.runs.log.event_log import follow
 
 COORDINATOR = "coordinator"
@@ -29,8 +29,8 @@ PRELOADED = [
     *("transformers.conversion_mapping", "transformers.models.auto.tokenization_auto"),
     *("peft", "transformers.models.llama.modeling_llama", "coterie.cli"),
     *(
-        "coterie.launch.split_run",
-        "coterie.launch.stage_agent",
+        "coterie.launch.split.split_run",
+        "coterie.launch.processes.stage_agent",
         SERVICES["train"].partition(":")[0],
     ),
 ]

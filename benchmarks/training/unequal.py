@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import make_parser, print_table
-from coterie.launch import demo
-from coterie.launch.choose_trainer import launch
+from coterie.launch.demos import demo
+from coterie.launch.start.choose_trainer import launch
 from coterie.runs.log.event_log import read
 
 FIGURES = ("accuracy", "ideal_fraction", "vs_equal", "pause_s", "samples_lost", "samples_repeated")

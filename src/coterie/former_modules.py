@@ -6,11 +6,12 @@ import importlib
 import sys
 from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 
 # The modules and packages that have moved from one package to another and kept their names.
+# Add new entries at the end, because `stored_path` takes the first one that leads to a module.
 MOVED = {
     ("transport.control", "transport.connection"): "handshake probe shutdown tcp",
     ("agents", "scripts"): "adapters ranks relaunch user_loop",
@@ -56,6 +57,70 @@ MOVED = {
     ("tasks", "tasks.multi_task"): "interference network tables weighing",
     ("tasks", "tasks.unsupervised"): "autoencoder clusters contrastive measures views",
     ("tasks.language_model", "llm"): "attention loss model packing seeds",
+    ("data", "data.features"): (
+        "column_cells column_dates column_numbers column_types dates duplicates leaks table_codes "
+        "table_encoding table_fitting table_split text_tokens"
+    ),
+    ("data", "data.files"): "data_file hub_dataset hub_splits size_limits sources",
+    ("data", "data.samples"): "arrays datasets image_folder images json_samples sample_files split",
+    ("data", "data.tables"): (
+        "arrow_cells arrow_csv cell_numbers column csv_table excel joined_tables kept_tables "
+        "records"
+    ),
+    ("launch", "launch.demos"): "demo knowledge_demo",
+    ("launch", "launch.in_process"): "separate_tasks single_device",
+    ("launch", "launch.jobs"): (
+        "earlier_run finetune held_out image_job open_job post_training_job table_job table_schema"
+    ),
+    ("launch", "launch.processes"): (
+        "agent_connections agent_presence agent_process coordinator_process data_source full_disk "
+        "gpu_agents preload script_exits stage_agent stay"
+    ),
+    ("launch", "launch.split"): (
+        "split_choice split_coordinator split_needs split_process split_restart split_run "
+        "split_stalls"
+    ),
+    ("launch", "launch.start"): (
+        "choose_trainer coordinator_supervisor early_imports run_keys script_mode"
+    ),
+    ("llm", "llm.chat"): (
+        "chat_prompt chat_template escaped_text image_inputs image_parts markers template_options "
+        "tool_calls"
+    ),
+    ("llm", "llm.models"): (
+        "activation_size cache_size description model seeds size skeleton stored_layout tiny_copy "
+        "weight_reader"
+    ),
+    ("llm", "llm.quantization"): (
+        "frozen gpu_kernels integer_matrix integer_rounding quantized quantized_files "
+        "quantized_matrix quantized_model rounded_cache rounding_plan"
+    ),
+    ("llm", "llm.training"): (
+        "attention chunked_loss deferred_head fused_attention lora_targets loss packing "
+        "row_limiter step_memory token_logprobs token_tree trained_weights"
+    ),
+    ("llm", "llm.training_data"): (
+        "chat_endings chat_examples chat_files chat_forms chat_marks chat_messages chat_records "
+        "chat_rendering chat_responses chat_tokens chats choose_options example_text "
+        "former_rendering image_examples image_records long_text prompt_tokens template_fields "
+        "token_cache validation_split"
+    ),
+    ("scripts.user_loop", "scripts.user_loop.batches"): (
+        "batch_order data_fingerprint drawn_batches prefetch read_ahead shared_loader step_supply "
+        "worker_streams"
+    ),
+    ("scripts.user_loop", "scripts.user_loop.losses"): (
+        "autograd_graph cut_trial loss_check model_calls summed_loss"
+    ),
+    ("scripts.user_loop", "scripts.user_loop.output"): "script_files script_output terminal_lines",
+    ("scripts.user_loop", "scripts.user_loop.state"): (
+        "carried_variables changed_numbers observed_state registered_state script_seeds "
+        "script_state script_variables"
+    ),
+    ("scripts.user_loop", "scripts.user_loop.steps"): (
+        "gradient_accumulation gradient_edits micro_batches multi_optimizer open_step schedules "
+        "script_calls step_collectives turns whole_batch"
+    ),
 }
 RENAMED = {
     "agents.process": "launch.agent_process",
@@ -269,13 +334,12 @@ NEW_PATHS = RENAMED | {
 def current_path(name: str) -> str:
     """Return today's path of a module below `coterie`.
 
-    >>> current_path("agents.user_loop.api"), current_path("config.job")
-    ('scripts.user_loop.api', 'config.job')
+    >>> current_path("agents.user_loop.turns"), current_path("config.job")
+    ('scripts.user_loop.steps.turns', 'config.job')
     """
-    if name in NEW_PATHS:
-        return NEW_PATHS[name]
     package, dot, module = name.rpartition(".")
-    return f"{current_path(package)}.{module}" if dot else name
+    moved = NEW_PATHS.get(name) or (f"{current_path(package)}.{module}" if dot else name)
+    return name if moved == name else current_path(moved)
 
 
 def stored_path(module: str) -> str:
@@ -284,12 +348,15 @@ def stored_path(module: str) -> str:
     >>> stored_path("coterie.tasks.unsupervised.clusters")
     'coterie.tasks.clusters'
     """
-    formers = (f"coterie.{old}" for old, new in NEW_PATHS.items() if module == f"coterie.{new}")
-    return next(formers, module)
+    package, _, name = module.partition(".")
+    if package != "coterie":
+        return module
+    current = current_path(name)
+    return next((f"coterie.{old}" for old in NEW_PATHS if MODULES[old][0] == current), module)
 
 
 def _replacements() -> dict[str, list[str]]:
-    found = {former: [module] for former, module in NEW_PATHS.items()}
+    found = {former: [current_path(former)] for former in NEW_PATHS}
     for module, formers in FORMER.items():
         for former in formers.split():
             name = resolve_name(former, module.rpartition(".")[0])
@@ -322,7 +389,16 @@ class FormerModules(MetaPathFinder, Loader):
         if moved is None:
             return None
         is_package = moved.submodule_search_locations is not None
-        return ModuleSpec(fullname, self, loader_state=moved.name, is_package=is_package)
+        return ModuleSpec(
+            fullname, self, origin=moved.origin, loader_state=moved.name, is_package=is_package
+        )
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the code of a moved module, which `python -m` runs."""
+        moved = find_spec(f"coterie.{current_path(fullname.removeprefix('coterie.'))}")
+        if moved and isinstance(moved.loader, SourceFileLoader):
+            return moved.loader.get_code(moved.name)
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         spec = module.__spec__

@@ -19,7 +19,7 @@ from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.coordinator.files import backup
 from coterie.coordinator.state.sample_ledger import SampleLedger
-from coterie.data.sources import DataSource
+from coterie.data.files.sources import DataSource
 from coterie.errors import CoterieError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.backup_folder import BackupFolder

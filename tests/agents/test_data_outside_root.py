@@ -8,7 +8,7 @@ import pytest
 
 from coterie.config.job import parse_job
 from coterie.errors import JobError
-from coterie.launch import agent_process as process
+from coterie.launch.processes import agent_process as process
 from coterie.stages.open_pool import PoolSettings
 from coterie.tasks.building import table_task
 from coterie.tasks.building.allowed_calls import check_calls

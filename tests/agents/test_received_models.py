@@ -17,7 +17,7 @@ from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.data.pretrained.model_cache import transfer_lock
 from coterie.data.pretrained.received_models import models_from, received_model
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 from coterie.transport.fetch.files import FileInfo
 from coterie.transport.fetch.messages import MODEL_LISTING, ModelListing
 from tests.support.fetch_channel import FetchChannel, use_cache

@@ -16,11 +16,11 @@ from torch import Tensor, nn, optim
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.scripts.user_loop.prefetch import fetch_batch
-from coterie.scripts.user_loop.script_calls import take_over_clipping
-from coterie.scripts.user_loop.shared_loader import SharedLoader
+from coterie.scripts.user_loop.steps.script_calls import take_over_clipping
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.sync import fragments
 from coterie.tasks.supervised import Supervised

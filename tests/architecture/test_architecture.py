@@ -305,5 +305,5 @@ def test_only_the_loader_opens_pretrained_models() -> None:
         return isinstance(node, ast.alias) and node.name in loaders
 
     users = [where(path) for path in MODULES if any(map(is_loader, nodes(tree(path))))]
-    homes = ("coterie/data/pretrained/", "coterie/data/hub_dataset.py")
+    homes = ("coterie/data/pretrained/", "coterie/data/files/hub_dataset.py")
     assert [name for name in users if not name.startswith(homes)] == []

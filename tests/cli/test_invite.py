@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.machines import invite_codes
 from coterie.config.job import load_job, parse_job
-from coterie.launch.open_job import ONE_DAY_S, inviting_job
+from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
 from coterie.transport.control.key_files import write_key_files
 from tests.conftest import JOB

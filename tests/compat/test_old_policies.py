@@ -80,7 +80,7 @@ def test_a_new_network_takes_the_scaling_of_old_weights():
 
 def test_a_run_cannot_be_resumed_with_other_scaling():
     from coterie.config.job import load_job
-    from coterie.launch.choose_trainer import pin_space_versions
+    from coterie.launch.start.choose_trainer import pin_space_versions
 
     job = load_job(Path("grid.yaml"), ["task.space_version=2"])
     with pytest.raises(JobError, match="trained with space_version 1"):

@@ -12,7 +12,7 @@ from coterie.config.installed import check_installed
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import check_named_code
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 
 CODE = "import os, no_such_package\nfrom neighbour import x\nfrom . import y\n"
 

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.config.template import names_in_module, parse_task_option, write_job, write_module
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 
 
 def test_the_written_task_is_learned(tmp_path: Path) -> None:

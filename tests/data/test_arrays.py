@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec, fit_array
+from coterie.data.samples.arrays import TensorSpec, fit_array
 from coterie.errors import JobError
 
 IMAGE = TensorSpec("input", "FP32", (-1, 3, 4, 4))

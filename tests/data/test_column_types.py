@@ -7,17 +7,17 @@ import torch
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.config.table_spec import TableSpec
-from coterie.data.csv_table import CsvTable, parse_csv
-from coterie.data.dates import parse_date
-from coterie.data.table_encoding import (
+from coterie.data.features.dates import parse_date
+from coterie.data.features.table_encoding import (
     encode,
     encode_labelled,
     known_values,
     read_values,
     unfamiliar_values,
 )
-from coterie.data.table_fitting import fit_table
-from coterie.data.table_split import Split
+from coterie.data.features.table_fitting import fit_table
+from coterie.data.features.table_split import Split
+from coterie.data.tables.csv_table import CsvTable, parse_csv
 from coterie.errors import JobError
 from coterie.tasks.table_features import TableFeatures
 

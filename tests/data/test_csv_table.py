@@ -8,7 +8,7 @@ import io
 import numpy as np
 import pytest
 
-from coterie.data.csv_table import parse_csv
+from coterie.data.tables.csv_table import parse_csv
 from coterie.errors import JobError
 
 WANTED = ["size", "age"]

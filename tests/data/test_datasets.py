@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from coterie.data.datasets import find_images, read_table
+from coterie.data.samples.datasets import find_images, read_table
 from coterie.errors import JobError
 
 EXPECTED = [[[31.0, 1.5], [40.0, 2.0]], [1, 0]]

@@ -11,10 +11,12 @@ import pytest
 
 from coterie.config.data_paths import paths_outside_root, with_data_below_root
 from coterie.config.job import parse_job
-from coterie.data import arrow_csv, data_file, kept_tables, progress, records, size_limits
-from coterie.data.hub_splits import choose_split
-from coterie.data.records import read_all_columns, read_records
-from coterie.data.sources import DataSource
+from coterie.data import progress
+from coterie.data.files import data_file, size_limits
+from coterie.data.files.hub_splits import choose_split
+from coterie.data.files.sources import DataSource
+from coterie.data.tables import arrow_csv, kept_tables, records
+from coterie.data.tables.records import read_all_columns, read_records
 from coterie.errors import JobError
 
 TABLE, ROWS = b"x,y\n1.5,a\n2,b\n", [("1.5", "a"), ("2", "b")]

@@ -2,15 +2,15 @@ import numpy as np
 import pytest
 
 from coterie.config.table_spec import TableSpec
-from coterie.data.csv_table import parse_csv
-from coterie.data.split import choose_held_out
-from coterie.data.table_encoding import (
+from coterie.data.features.table_encoding import (
     encode_labelled,
     read_columns,
     record_cells,
     unfamiliar_values,
 )
-from coterie.data.table_fitting import fit_table
+from coterie.data.features.table_fitting import fit_table
+from coterie.data.samples.split import choose_held_out
+from coterie.data.tables.csv_table import parse_csv
 from coterie.errors import JobError
 
 AGE = {"name": "age", "bins": [0, 20, 60], "fill": 10}

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from coterie.agents.runtime.executor import AgentTransports
-from coterie.launch import agent_process as process
+from coterie.launch.processes import agent_process as process
 
 ALL: list[AgentTransports] = []  # kept, as peers may still connect to the store of an earlier run
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.config.job import dump_job
-from coterie.launch import demo
+from coterie.launch.demos import demo
 
 pytestmark = pytest.mark.processes
 

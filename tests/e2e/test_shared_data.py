@@ -159,7 +159,10 @@ def test_the_run_survives_its_source_and_its_coordinator(hosts, num_local, strat
             assert time.monotonic() < deadline_s
             time.sleep(0.2)
 
-    for module in ("coterie.launch.data_source", "coterie.launch.coordinator_process"):
+    for module in (
+        "coterie.launch.processes.data_source",
+        "coterie.launch.processes.coordinator_process",
+    ):
         await_training()
         children = psutil.Process(run.process.pid).children(recursive=True)
         next(child for child in children if module in child.cmdline()).kill()

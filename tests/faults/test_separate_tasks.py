@@ -53,4 +53,6 @@ def test_tasks_survive_the_loss_of_agents_server_and_coordinator(
 
 
 def _coordinator(desk: Any) -> psutil.Process:
-    return next(p for p in desk.processes() if "coterie.launch.coordinator_process" in p.cmdline())
+    return next(
+        p for p in desk.processes() if "coterie.launch.processes.coordinator_process" in p.cmdline()
+    )

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.config.job import load_job
 from coterie.errors import CoterieError
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from tests.support.private_network import private_network
 from tests.support.split_runs import await_event, check_undisturbed, kill_coordinator, write_job
 

@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.launch.choose_trainer import launch
 from coterie.launch.self_test import costs, report, runs
+from coterie.launch.start.choose_trainer import launch
 from coterie.serving.loading.open import open_model
 from tests.support import served_run
 from tests.support.http_server import serving

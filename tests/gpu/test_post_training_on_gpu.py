@@ -5,7 +5,7 @@ import functools
 import pytest
 import torch
 
-from coterie.llm.model import adapter_weights, initialize_adapter
+from coterie.llm.models.model import adapter_weights, initialize_adapter
 from coterie.stages.worker import StageContext
 from coterie.training.sharded_state import trained_tensors
 from tests.libraries import test_post_training as plain

@@ -13,7 +13,7 @@ import coterie
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import JobError, NonFiniteError
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
 from coterie.machine import precision
 from coterie.stages.training import learner as split_learner

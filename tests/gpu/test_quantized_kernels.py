@@ -12,12 +12,12 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from coterie.llm import gpu_kernels
-from coterie.llm.frozen import freeze, frozen_weight
 from coterie.llm.generation.request import Request
-from coterie.llm.integer_matrix import IntegerMatrix
-from coterie.llm.integer_rounding import round_matrix
-from coterie.llm.quantized_matrix import ScaledCodes
+from coterie.llm.quantization import gpu_kernels
+from coterie.llm.quantization.frozen import freeze, frozen_weight
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
+from coterie.llm.quantization.integer_rounding import round_matrix
+from coterie.llm.quantization.quantized_matrix import ScaledCodes
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.loading.source import Source
@@ -96,7 +96,7 @@ def test_a_poor_kernel_is_not_used(kernels, monkeypatch, fault):
 
 @pytest.mark.parametrize(("bits", "width", "has_kernel"), [(4, 128, 1), (4, 96, 0), (8, 128, 0)])
 def test_runs_in_nf4_use_bitsandbytes(kernels, monkeypatch, bits, width, has_kernel):
-    monkeypatch.setattr("coterie.llm.frozen.GPU_SLICE_VALUES", 16 * width)
+    monkeypatch.setattr("coterie.llm.quantization.frozen.GPU_SLICE_VALUES", 16 * width)
     (matrix,) = freeze(torch.randn(40, width), bits, torch.bfloat16, CUDA).matrices
     assert bool(multiplied(matrix).matrices[0].kernel) == has_kernel
 

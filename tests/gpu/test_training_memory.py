@@ -17,15 +17,15 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.llm import loss
-from coterie.llm.attention import enable_packing
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Request
-from coterie.llm.model import load_compact_base
-from coterie.llm.quantized_matrix import ScaledCodes
-from coterie.llm.row_limiter import RECOMPUTING, RowLimiter
-from coterie.llm.size import model_size
-from coterie.llm.step_memory import RowLimits, Shards, StageMode, gpu_training_bytes
+from coterie.llm.models.model import load_compact_base
+from coterie.llm.models.size import model_size
+from coterie.llm.quantization.quantized_matrix import ScaledCodes
+from coterie.llm.training import loss
+from coterie.llm.training.attention import enable_packing
+from coterie.llm.training.row_limiter import RECOMPUTING, RowLimiter
+from coterie.llm.training.step_memory import RowLimits, Shards, StageMode, gpu_training_bytes
 from coterie.machine.less_memory import SampleTooLarge
 from coterie.machine.memory_limit import share_bytes
 from coterie.model_split import Shard, Training

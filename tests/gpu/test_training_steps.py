@@ -7,8 +7,8 @@ from torch.utils.data import DataLoader
 
 from coterie.config.column_spec import ColumnSpec
 from coterie.errors import TrainingError
-from coterie.scripts.user_loop.gradient_edits import GradientWatch
-from coterie.scripts.user_loop.prefetch import pin_if_asked
+from coterie.scripts.user_loop.batches.prefetch import pin_if_asked
+from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
 from coterie.sync import fragments, parse
 from coterie.sync.codecs import Fp16, Int8
 from coterie.tasks.supervised import Supervised

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from coterie.launch import agent_connections
-from coterie.launch.agent_connections import MAX_LOGGED_REFUSALS, AgentConnections
+from coterie.launch.processes import agent_connections
+from coterie.launch.processes.agent_connections import MAX_LOGGED_REFUSALS, AgentConnections
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import Goodbye, Heartbeat, Hello, Stop, WhoAreYou
 

@@ -13,7 +13,7 @@ import torch
 from coterie.config.job import parse_job
 from coterie.config.user_code import digests
 from coterie.errors import JobError, JoinError
-from coterie.launch.agent_process import (
+from coterie.launch.processes.agent_process import (
     JoinSettings,
     _build_learner,
     _check_byte_order,

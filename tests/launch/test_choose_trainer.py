@@ -9,7 +9,7 @@ import pytest
 
 from coterie.config.job import Job, load_job, parse_job
 from coterie.errors import CheckpointError, CoterieError, JobError, StrategyError
-from coterie.launch.choose_trainer import RunResult, launch
+from coterie.launch.start.choose_trainer import RunResult, launch
 from coterie.runs.log.event_log import read
 
 MODULE = """

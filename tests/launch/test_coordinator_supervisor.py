@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coterie.launch.coordinator_supervisor import STOP_SIGNALS, _CoordinatorSupervisor
+from coterie.launch.start.coordinator_supervisor import STOP_SIGNALS, _CoordinatorSupervisor
 from coterie.machine.child_process import EXIT_MODEL_LOST, MAX_RESTARTS
 from coterie.runs.checkpoints import checkpoint
 

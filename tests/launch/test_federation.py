@@ -1,8 +1,8 @@
 import pytest
 
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch
 from coterie.launch.federate import launch_federation
+from coterie.launch.start.choose_trainer import launch
 from tests.support.federations import samples, small_job
 from tests.support.refusals import refusal
 

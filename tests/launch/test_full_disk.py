@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from coterie.launch import agent_process, full_disk
+from coterie.launch.processes import agent_process, full_disk
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

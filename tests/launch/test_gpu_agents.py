@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.launch import gpu_agents
+from coterie.launch.processes import gpu_agents
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="signals")]
 

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from coterie.config.table_spec import TableSpec
-from coterie.data.split import choose_held_out
+from coterie.data.samples.split import choose_held_out
 from coterie.errors import JobError
-from coterie.launch.held_out import HeldOutOptions
-from coterie.launch.table_job import table_job
+from coterie.launch.jobs.held_out import HeldOutOptions
+from coterie.launch.jobs.table_job import table_job
 from coterie.tasks.building.table_task import read_datasets
 
 N = np.arange(400)

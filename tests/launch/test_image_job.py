@@ -21,7 +21,7 @@ from coterie.cli import app
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
 from coterie.errors import JobError
-from coterie.launch.image_job import image_job
+from coterie.launch.jobs.image_job import image_job
 from coterie.tasks.building.kinds import from_spec
 from coterie.tasks.images import images_task, prepare_image
 

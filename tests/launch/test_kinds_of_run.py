@@ -19,8 +19,8 @@ from coterie.federation.guest_run import GuestRun
 from coterie.federation.messages import FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
-from coterie.launch.choose_trainer import launch
 from coterie.launch.federate import launch_federation
+from coterie.launch.start.choose_trainer import launch
 from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.folder.overview import overview_of

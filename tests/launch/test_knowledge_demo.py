@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.launch.knowledge_demo import ARMS, NUM_AGENTS, compare_arms
+from coterie.launch.demos.knowledge_demo import ARMS, NUM_AGENTS, compare_arms
 
 
 @pytest.mark.slow

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from coterie.launch import preload
-from coterie.launch.early_imports import FORK_VARIABLE, fork_server
+from coterie.launch.processes import preload
+from coterie.launch.start.early_imports import FORK_VARIABLE, fork_server
 from coterie.machine.fork_safety import fork_hazard
 
 

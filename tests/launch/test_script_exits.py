@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.launch.script_exits import ScriptExitWait
+from coterie.launch.processes.script_exits import ScriptExitWait
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])

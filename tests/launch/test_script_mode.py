@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import script_job
-from coterie.launch.script_mode import pin_script_mode
+from coterie.launch.start.choose_trainer import script_job
+from coterie.launch.start.script_mode import pin_script_mode
 from tests.support.refusals import refusal
 
 SHARED = {"job": {"ranks": 3}}

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import Job, parse_job
 from coterie.engines.simulation.faults import Fault
-from coterie.launch.separate_tasks import ComputeCost, train_separate_tasks
+from coterie.launch.in_process.separate_tasks import ComputeCost, train_separate_tasks
 from coterie.runs.checkpoints.checkpoint_writer import ResumeState
 from coterie.runs.log.audit import audit
 from coterie.runs.recorder import RunRecorder
@@ -511,14 +511,14 @@ def test_a_priority_of_0_waits_until_the_others_are_done() -> None:
 
 
 def test_models_are_on_the_best_device(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.launch.separate_tasks.best_device", lambda: "cuda:7")
+    monkeypatch.setattr("coterie.launch.in_process.separate_tasks.best_device", lambda: "cuda:7")
     seen: list[str] = []
 
     def spy(*given: Any) -> Any:
         seen.append(given[5])
         raise InterruptedError
 
-    monkeypatch.setattr("coterie.launch.separate_tasks.SeparateAgent", spy)
+    monkeypatch.setattr("coterie.launch.in_process.separate_tasks.SeparateAgent", spy)
     with pytest.raises(InterruptedError):
         Run(job())
     assert seen == ["cuda:7"]

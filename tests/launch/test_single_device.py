@@ -22,7 +22,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator import progress_watch
 from coterie.errors import CheckpointError, JobError, TrainingError
-from coterie.launch.single_device import SingleDeviceRun
+from coterie.launch.in_process.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
 from coterie.planner.explain import describe_decisions, explain
 from coterie.runs import recorder

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.config.job import parse_job
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 
 
 def test_a_split_across_machines_is_refused_without_shared_data(tmp_path):

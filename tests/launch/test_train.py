@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, load_job
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import CoterieError, JobError
-from coterie.launch.choose_trainer import RunResult
+from coterie.launch.start.choose_trainer import RunResult
 from coterie.launch.train import reference_to, train
 from coterie.runs.log.event_log import read
 from coterie.tasks import Autoencoder

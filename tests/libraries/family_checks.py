@@ -32,11 +32,11 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
-from coterie.launch.choose_trainer import launch
-from coterie.llm.description import head_of
+from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import EngineOptions
 from coterie.llm.generation.request import Request, Sampling
-from coterie.llm.model import initialize_adapter
+from coterie.llm.models.description import head_of
+from coterie.llm.models.model import initialize_adapter
 from coterie.serving.loading.load_engine import load_engine
 from coterie.serving.stages import generation_keeper
 from coterie.tasks.fine_tuning import LanguageModel

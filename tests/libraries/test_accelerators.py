@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from coterie.llm import weight_reader
-from coterie.llm.frozen import freeze
+from coterie.llm.models import weight_reader
+from coterie.llm.quantization.frozen import freeze
 from coterie.stages.worker import StageContext
 from tests.libraries import test_split_generation as generation
 from tests.libraries import test_split_training as training

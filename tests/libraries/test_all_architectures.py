@@ -9,8 +9,8 @@ import pytest
 from torch import nn
 from torch.nn.utils import parametrizations
 
-from coterie.llm.description import encoder_tensors
-from coterie.llm.lora_targets import routers
+from coterie.llm.models.description import encoder_tensors
+from coterie.llm.training.lora_targets import routers
 from tests.libraries.architectures import CannotBuild, transformers
 from tests.libraries.family_checks import COLUMNS, REFUSED, WORKS, Checks, other_names, save_model
 

@@ -18,11 +18,12 @@ from coterie.cli.models.serve_options import ServeOptions
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.llm import rounded_cache, weight_reader
-from coterie.llm.frozen import FrozenWeight, Transposed
-from coterie.llm.integer_matrix import IntegerMatrix
-from coterie.llm.integer_rounding import round_matrix
-from coterie.llm.size import model_size
+from coterie.llm.models import weight_reader
+from coterie.llm.models.size import model_size
+from coterie.llm.quantization import rounded_cache
+from coterie.llm.quantization.frozen import FrozenWeight, Transposed
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
+from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine.mapped_files import release_mapped_pages
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.load_engine import load_engine
@@ -112,7 +113,7 @@ def test_whole_models_and_shards_hold_the_same_integers(
 ):
     """Negative bits stand for a transposed matrix."""
     source, plain = saved(family, tmp_path / "model", **FAMILIES[family])
-    monkeypatch.setattr("coterie.llm.frozen.BitsAndBytesMatrix", None)
+    monkeypatch.setattr("coterie.llm.quantization.frozen.BitsAndBytesMatrix", None)
     model = load(tmp_path / "model", bits)
     for part, wanted in expected.items():
         weight = next(each for name, each in model.named_parameters() if part in f"{name} ")
@@ -151,7 +152,7 @@ def test_runs_and_adapters_keep_what_they_have_learned(base, kind, bits):
 @pytest.mark.long
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_each_family_generates_in_4_bits(name, tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.llm.rounding_plan.MIN_SIDE", 16)
+    monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)
     folder = families.save_family(name, tmp_path / "model", torch.float32)
     model = load(folder)
     assert any(map(integers, model.parameters()))

@@ -13,11 +13,11 @@ import coterie
 from coterie.cli import app
 from coterie.config.chat_options import ChatOptions
 from coterie.config.job import load_job
+from coterie.data.files.sources import DataSource
 from coterie.data.pretrained import model_cache
-from coterie.data.sources import DataSource
 from coterie.errors import JobError
-from coterie.llm import chat_examples, long_text, token_cache
-from coterie.llm.chat_examples import load_examples, tokenize_file
+from coterie.llm.training_data import chat_examples, long_text, token_cache
+from coterie.llm.training_data.chat_examples import load_examples, tokenize_file
 from tests.libraries.test_chat_examples import (
     CALL,
     CHATML,

@@ -9,9 +9,9 @@ import pytest
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, load_tokenizer
 from coterie.errors import JobError
-from coterie.llm.chat_examples import IGNORED, load_examples, tokenize_file
-from coterie.llm.chat_prompt import render_prompt
-from coterie.llm.chat_template import PLAIN_TEMPLATE, end_token_ids
+from coterie.llm.chat.chat_prompt import render_prompt
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, end_token_ids
+from coterie.llm.training_data.chat_examples import IGNORED, load_examples, tokenize_file
 from coterie.serving.models import huggingface
 
 transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")

@@ -6,14 +6,14 @@ import torch
 import torch.nn.functional as F
 
 from coterie.config.language_model import LoraSpec
-from coterie.llm import fused_attention
-from coterie.llm.attention import enable_packing, row_arguments
-from coterie.llm.deferred_head import can_defer_head
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.loss import mean_loss, summed_losses
-from coterie.llm.packing import count_labels
-from coterie.llm.row_limiter import RowLimiter
-from coterie.llm.step_memory import RowLimits
+from coterie.llm.training import fused_attention
+from coterie.llm.training.attention import enable_packing, row_arguments
+from coterie.llm.training.deferred_head import can_defer_head
+from coterie.llm.training.lora_targets import with_adapter
+from coterie.llm.training.loss import mean_loss, summed_losses
+from coterie.llm.training.packing import count_labels
+from coterie.llm.training.row_limiter import RowLimiter
+from coterie.llm.training.step_memory import RowLimits
 from tests.libraries.families import (
     FAMILIES,
     NUM_TEXT_TOKENS,

@@ -11,13 +11,13 @@ from torch import nn
 
 from coterie.data.pretrained.weights import open_weights
 from coterie.errors import JobError
-from coterie.llm.frozen import frozen_weight
 from coterie.llm.generation import block_graph, choose_runner, cpu_kernels
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
 from coterie.llm.generation.scheduler import Allocate, Batch, Chunk
-from coterie.llm.integer_rounding import round_matrix
 from coterie.llm.kernels import graph, packed_matrix, product
+from coterie.llm.quantization.frozen import frozen_weight
+from coterie.llm.quantization.integer_rounding import round_matrix
 from coterie.machine import mapped_files
 from coterie.stages.generation.shard_runner import choose_shard_runner
 from tests.libraries import families
@@ -177,7 +177,8 @@ def test_models_respond_as_with_expanded_weights(
     respond(engine, reference, [prompt], num_tokens=75)
     respond(engine, reference, [(*prompt, 3), random_tokens(1, 1), random_tokens(30, 2)])
     wanted = logits(reference)
-    monkeypatch.setattr("coterie.llm.integer_matrix.slice_length", None)  # Nothing is expanded.
+    # Nothing is expanded.
+    monkeypatch.setattr("coterie.llm.quantization.integer_matrix.slice_length", None)
     torch.testing.assert_close(logits(engine.module), wanted, atol=1e-3, rtol=0)
 
 
@@ -248,7 +249,7 @@ def test_shards_compute_what_the_whole_model_does(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("name", families.FAMILIES)
 def test_rounded_activations_keep_each_family_on_its_path(name, use_kernel, tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.llm.rounding_plan.MIN_SIDE", 16)
+    monkeypatch.setattr("coterie.llm.quantization.rounding_plan.MIN_SIDE", 16)
     folder = families.save_family(name, tmp_path / "model", torch.float32)
     fast = start(load(folder))
     use_kernel("portable")

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.config.language_model import LoraSpec
-from coterie.llm.lora_targets import with_adapter
+from coterie.llm.training.lora_targets import with_adapter
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers
 from tests.libraries.test_language_model import tiny
 

@@ -16,8 +16,8 @@ import coterie
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
 from coterie.llm.export.adapter import check_mergeable, lora_layers_of
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.model import adapter_weights, load_base
+from coterie.llm.models.model import adapter_weights, load_base
+from coterie.llm.training.lora_targets import with_adapter
 from coterie.runs.checkpoints import checkpoint
 from coterie.training.sharded_state import ShardedState
 from tests.libraries.families import save_family, transformers

@@ -16,9 +16,9 @@ import coterie
 from coterie.cli import app
 from coterie.config.job import load_job
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.launch.split_choice import is_split
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.model import adapter_weights, load_base
+from coterie.launch.split.split_choice import is_split
+from coterie.llm.models.model import adapter_weights, load_base
+from coterie.llm.training.lora_targets import with_adapter
 from coterie.model_split import Shard
 from coterie.runs.checkpoints import checkpoint
 from coterie.serving.loading import language_run

@@ -16,8 +16,8 @@ from coterie.api.finetune import Options
 from coterie.cli import app
 from coterie.cli.training.finetune import FinetuneOptions
 from coterie.launch.result import RunResult
-from coterie.llm.chat_files import saved_records
-from coterie.llm.chats import read_chats
+from coterie.llm.training_data.chat_files import saved_records
+from coterie.llm.training_data.chats import read_chats
 from tests.libraries.test_finetune import base_model as base_model
 from tests.libraries.test_finetune import finetune, transformers
 

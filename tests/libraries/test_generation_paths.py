@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.llm.cache_size import CacheSize, cache_sizes, tensors_in
 from coterie.llm.generation import linear, whole_model
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.models.cache_size import CacheSize, cache_sizes, tensors_in
 from tests.libraries.test_generation import GREEDY, GROUPED, run_together, tiny, transformers, words
 
 families = pytest.importorskip("tests.libraries.families")

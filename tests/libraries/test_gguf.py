@@ -31,12 +31,12 @@ from coterie.data.pretrained.weights import (
     tensor_listing,
 )
 from coterie.errors import JobError
-from coterie.llm.frozen import FrozenWeight
 from coterie.llm.gguf import blocks, convert, rope, tokenizer, weight
 from coterie.llm.gguf.file import GgufFile
 from coterie.llm.gguf.settings import Settings
-from coterie.llm.integer_matrix import IntegerMatrix
-from coterie.llm.size import model_size
+from coterie.llm.models.size import model_size
+from coterie.llm.quantization.frozen import FrozenWeight
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.model_split import Shard
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source

@@ -12,9 +12,9 @@ import yaml
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.data import hub_dataset
-from coterie.data.records import read_records
-from coterie.data.sources import DataSource
+from coterie.data.files import hub_dataset
+from coterie.data.files.sources import DataSource
+from coterie.data.tables.records import read_records
 from coterie.errors import JobError
 
 constants = pytest.importorskip("huggingface_hub.constants")

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.scripts.user_loop.shared_loader import SharedLoader
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.tasks.outputs import own_loss
 from coterie.tasks.supervised import Supervised

@@ -17,7 +17,7 @@ from coterie.cli import app
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.loading import load_processor
 from coterie.errors import JobError
-from coterie.llm import image_inputs
+from coterie.llm.chat import image_inputs
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.request import Sampling
 from coterie.serving.loading.open import open_model

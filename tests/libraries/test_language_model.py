@@ -19,12 +19,12 @@ from coterie.config.job import Job, load_job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained import base_model
 from coterie.errors import CoterieError, JobError
-from coterie.launch.choose_trainer import launch
-from coterie.llm import loss
-from coterie.llm.attention import enable_packing, is_packed
+from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.request import Limits
 from coterie.llm.generation.whole_model import whole_model_runner
-from coterie.llm.packing import count_labels
+from coterie.llm.training import loss
+from coterie.llm.training.attention import enable_packing, is_packed
+from coterie.llm.training.packing import count_labels
 from coterie.serving.loading.load import load_trained
 from coterie.serving.loading.source import Source
 from coterie.tasks.fine_tuning import LanguageModel

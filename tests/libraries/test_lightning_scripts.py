@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.script_output import ENDED_LINE
+from coterie.scripts.user_loop.output.script_output import ENDED_LINE
 from tests.scripts.user_loop.test_script import (
     MEMBERSHIP,
     STOP,

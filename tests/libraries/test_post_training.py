@@ -15,12 +15,12 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.config.job import parse_job
 from coterie.errors import CoterieError, JobError
-from coterie.launch.choose_trainer import launch
-from coterie.launch.split_needs import predict_stage_needs
+from coterie.launch.split.split_needs import predict_stage_needs
+from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output
-from coterie.llm.model import adapter_weights, initialize_adapter
+from coterie.llm.models.model import adapter_weights, initialize_adapter
 from coterie.runs.folder.requests import send_request
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents

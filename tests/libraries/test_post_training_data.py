@@ -12,8 +12,8 @@ from coterie.cli import app
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.post_training import OnlineSpec
 from coterie.errors import JobError
-from coterie.llm.chat_template import ChatTemplate
-from coterie.llm.escaped_text import encode
+from coterie.llm.chat.chat_template import ChatTemplate
+from coterie.llm.chat.escaped_text import encode
 from coterie.llm.post_training.episodes import Dialogue, Episode
 from coterie.llm.post_training.pairs import load_pairs
 from coterie.llm.post_training.prompts import Prompt, load_prompts

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.llm.model import adapter_weights, initialize_adapter
+from coterie.llm.models.model import adapter_weights, initialize_adapter
 from coterie.llm.objectives import dpo, grpo
 from coterie.llm.post_training.samples import pack_samples
-from coterie.llm.token_tree import BAND_QUERIES
+from coterie.llm.training.token_tree import BAND_QUERIES
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.shards.objective import ObjectiveShard
 from coterie.shards.split_size import split_size

@@ -21,9 +21,9 @@ from coterie.data.pretrained import model_files
 from coterie.data.pretrained.received_models import received_model
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.llm.chat_examples import tokenize_file
-from coterie.llm.model import adapter_weights
-from coterie.llm.size import model_size
+from coterie.llm.models.model import adapter_weights
+from coterie.llm.models.size import model_size
+from coterie.llm.training_data.chat_examples import tokenize_file
 from coterie.model_split import Shard
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source

@@ -21,7 +21,7 @@ from coterie.data.pretrained.private_models import is_withheld, withholding_mode
 from coterie.data.pretrained.weights import ModelSource, local_weights
 from coterie.data.pretrained.weights_hub import HubFile
 from coterie.errors import CoterieError, JobError
-from coterie.llm.model import load_base
+from coterie.llm.models.model import load_base
 from coterie.transport.fetch.files import FileInfo, describe
 from coterie.transport.fetch.messages import MODEL_BLOCKS, MODEL_LISTING, ModelListing
 from tests.libraries.test_chat_examples import transformers
@@ -166,7 +166,7 @@ def test_join_withholds_models_unless_an_option_allows_them(option, monkeypatch)
     def main(name, settings, *args):
         seen.append((private_models.withholds_models(), settings.entry_points))
 
-    monkeypatch.setattr("coterie.launch.agent_process.main", main)
+    monkeypatch.setattr("coterie.launch.processes.agent_process.main", main)
     monkeypatch.setattr("coterie.cli.machines.join._check_access", lambda *args: "ann")
     with FetchChannel() as channel:
         words = ["join", channel.endpoint, "--key", channel.keys.join_key.text(), option]

@@ -12,10 +12,10 @@ import pytest
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chat_examples import IGNORED, load_examples
-from coterie.llm.chat_prompt import render_prompt
-from coterie.llm.chat_template import end_token_ids, render_text
-from coterie.llm.template_options import bind_options, check_options
+from coterie.llm.chat.chat_prompt import render_prompt
+from coterie.llm.chat.chat_template import end_token_ids, render_text
+from coterie.llm.chat.template_options import bind_options, check_options
+from coterie.llm.training_data.chat_examples import IGNORED, load_examples
 from tests.libraries.test_chat_examples import CHATML, tokenizers, transformers, write
 
 MARKS = [

@@ -16,15 +16,15 @@ from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
-from coterie.llm import frozen
-from coterie.llm.description import blocks_of
-from coterie.llm.frozen import FrozenWeight
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.model import adapter_weights, initialize_adapter, load_base
-from coterie.llm.quantized import Quantization
-from coterie.llm.quantized_files import packed_weights
-from coterie.llm.quantized_model import stored_bits
-from coterie.llm.skeleton import empty_model
+from coterie.llm.models.description import blocks_of
+from coterie.llm.models.model import adapter_weights, initialize_adapter, load_base
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.quantization import frozen
+from coterie.llm.quantization.frozen import FrozenWeight
+from coterie.llm.quantization.quantized import Quantization
+from coterie.llm.quantization.quantized_files import packed_weights
+from coterie.llm.quantization.quantized_model import stored_bits
+from coterie.llm.training.lora_targets import with_adapter
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names
 from tests.libraries.families import save_family, transformers

@@ -20,7 +20,7 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.coordinator.files.models import ModelOffer, ModelProvider
 from coterie.data.pretrained import weights_hub
 from coterie.data.pretrained.base_model import pinned
-from coterie.llm.model import load_base, load_base_tokenizer
+from coterie.llm.models.model import load_base, load_base_tokenizer
 from coterie.tasks.image_models import build_image_model
 from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
 from tests.support.fetch_channel import FetchChannel, use_cache

@@ -9,15 +9,15 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.llm.chat_prompt import render_prompt
-from coterie.llm.chat_template import ChatTemplate
-from coterie.llm.escaped_text import encode
+from coterie.llm.chat.chat_prompt import render_prompt
+from coterie.llm.chat.chat_template import ChatTemplate
+from coterie.llm.chat.escaped_text import encode
+from coterie.llm.chat.template_options import bind_options
 from coterie.llm.generation.request import InvalidRequest, Request
 from coterie.llm.generation.text import TextStream, as_outputs
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.responses.parser import ResponseParser
 from coterie.llm.responses.reader import ResponseReader
-from coterie.llm.template_options import bind_options
 from coterie.serving.loading.open import open_model
 from coterie.serving.models.conversation import Conversation
 

@@ -23,7 +23,7 @@ from coterie.config.language_model import LoraSpec
 from coterie.errors import JobError
 from coterie.llm.generation import whole_model
 from coterie.llm.generation.request import InvalidRequest, Request, Sampling
-from coterie.llm.model import adapter_weights, with_adapter
+from coterie.llm.models.model import adapter_weights, with_adapter
 from coterie.serving import replacing
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp

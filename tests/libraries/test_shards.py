@@ -13,10 +13,10 @@ import torch.nn.functional as F
 from coterie.config.language_model import LanguageModelSpec, LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
-from coterie.llm.frozen import FrozenWeight, freeze
-from coterie.llm.model import adapter_weights, initialize_adapter, with_adapter
-from coterie.llm.size import model_size, trained_layout
-from coterie.llm.tiny_copy import tiny_copy
+from coterie.llm.models.model import adapter_weights, initialize_adapter, with_adapter
+from coterie.llm.models.size import model_size, trained_layout
+from coterie.llm.models.tiny_copy import tiny_copy
+from coterie.llm.quantization.frozen import FrozenWeight, freeze
 from coterie.model_split import Shard
 from coterie.planner.split.memory import WEIGHT_BYTES
 from coterie.shards import causal_lm

@@ -13,10 +13,10 @@ from coterie.cli import app
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
-from coterie.llm.description import blocks_of
-from coterie.llm.frozen import FrozenWeight
-from coterie.llm.size import model_size
-from coterie.llm.skeleton import empty_model, new_model
+from coterie.llm.models.description import blocks_of
+from coterie.llm.models.size import model_size
+from coterie.llm.models.skeleton import empty_model, new_model
+from coterie.llm.quantization.frozen import FrozenWeight
 from coterie.model_split import Shard
 from coterie.shards import check
 from coterie.shards.causal_lm import ShardOptions, build_shard, stored_names

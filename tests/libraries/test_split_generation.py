@@ -20,7 +20,7 @@ from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation import linear
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import GenerationError, Request, Sampling
-from coterie.llm.model import adapter_weights, with_adapter
+from coterie.llm.models.model import adapter_weights, with_adapter
 from coterie.model_split import StageMachine
 from coterie.planner.split import memory
 from coterie.serving.loading.source import Source

@@ -17,10 +17,10 @@ from coterie.agents.whole_model import check_memory_limit
 from coterie.cli import app
 from coterie.config.job import dump_job, parse_job
 from coterie.errors import CoterieError
-from coterie.launch import choose_trainer
-from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
-from coterie.launch.split_choice import is_split
+from coterie.launch.split.split_choice import is_split
+from coterie.launch.start import choose_trainer
+from coterie.launch.start.choose_trainer import launch
 from coterie.machine.child_process import EXIT_INTERRUPTED
 from coterie.machine.memory_limit import own_limit_bytes
 from coterie.model_split import max_in_flight

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.config.job import load_job
-from coterie.llm import chat_examples
+from coterie.llm.training_data import chat_examples
 from coterie.serving.loading.open import open_model
 from coterie.serving.loading.source import Source
 from coterie.serving.stages.generation_service import GenerationService

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chats import parse_prompts, read_chats
+from coterie.llm.training_data.chats import parse_prompts, read_chats
 
 SYSTEM = {"role": "system", "content": "s"}
 ASK, REPLY = {"role": "user", "content": "q"}, {"role": "assistant", "content": "a"}

@@ -6,8 +6,8 @@ import pytest
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm import chats
-from coterie.llm.validation_split import held_out_records
+from coterie.llm.training_data import chats
+from coterie.llm.training_data.validation_split import held_out_records
 
 ASK = {"role": "user", "content": "q"}
 

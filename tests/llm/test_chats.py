@@ -8,7 +8,7 @@ import math
 import pytest
 
 from coterie.errors import JobError
-from coterie.llm.chats import read_chats
+from coterie.llm.training_data.chats import read_chats
 
 MESSAGES = [{"role": "user", "content": "Größe?"}, {"role": "assistant", "content": "42"}]
 PAIR = {"question": "Größe?", "answer": "42"}

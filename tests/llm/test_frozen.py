@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from coterie.llm import frozen
+from coterie.llm.quantization import frozen
 
 CPU = torch.device("cpu")
 OPERATIONS = {

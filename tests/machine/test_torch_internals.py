@@ -79,7 +79,7 @@ def test_the_pinned_release_is_patched():
 PROGRAM = """
 import sys
 from coterie.machine.torch_import import import_torch
-import_torch("coterie.launch.agent_process")
+import_torch("coterie.launch.processes.agent_process")
 import torch
 weight = torch.nn.Parameter(torch.ones(1))
 for cls in (torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD):

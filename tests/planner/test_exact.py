@@ -7,7 +7,7 @@ import pytest
 
 from coterie.cli.training.train import ScriptOptions
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch, script_job
+from coterie.launch.start.choose_trainer import launch, script_job
 from coterie.planner.exact import approximation_notice
 from coterie.sync.parser import parse
 from tests.support.coordinator_harness import SCRIPT_JOB

@@ -7,9 +7,9 @@ import pyarrow
 import pytest
 
 from coterie.config.text_encoding import parse_text
-from coterie.data import arrow_csv, csv_table
-from coterie.data.column import ArrowColumn, Column, as_arrow
-from coterie.data.records import parquet_cells
+from coterie.data.tables import arrow_csv, csv_table
+from coterie.data.tables.column import ArrowColumn, Column, as_arrow
+from coterie.data.tables.records import parquet_cells
 
 USUAL = [
     "1",

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.data.arrays import TensorSpec
-from coterie.data.csv_table import parse_csv
-from coterie.data.sample_files import FileReader
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.sample_files import FileReader
+from coterie.data.tables.csv_table import parse_csv
 from coterie.errors import JobError
 
 NAMES = ["a", "b", "c"]

@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from coterie.errors import JobError
-from coterie.launch.full_disk import is_disk_full
+from coterie.launch.processes.full_disk import is_disk_full
 from coterie.runs import recorder
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.checkpoint_writer import CheckpointData

@@ -31,7 +31,7 @@ process.main(sys.argv[1], pathlib.Path(sys.argv[2]))
 def test_a_run_learns_the_same(tmp_path, monkeypatch, capsys, fault, silence_s, reason):
     command = [sys.executable, "-c", FAULTY.format(fault, silence_s)]
     faulty = functools.partial(TrackerProcesses, command=command)
-    monkeypatch.setattr("coterie.launch.choose_trainer.TrackerProcesses", faulty)
+    monkeypatch.setattr("coterie.launch.start.choose_trainer.TrackerProcesses", faulty)
     result = train(tmp_path, track="tensorboard")
     assert (result.exit_code, result.summary["metrics"]) == (0, train(tmp_path).summary["metrics"])
     warnings = capsys.readouterr().err

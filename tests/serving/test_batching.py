@@ -9,7 +9,7 @@ from itertools import count
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.machine.watchdog import MIN_BUSY_S, Watchdog
 from coterie.serving import batching
 from coterie.serving.batching import Batcher, Overloaded

@@ -9,7 +9,7 @@ import pytest
 import torch
 from PIL import Image
 
-from coterie.data.images import ImageTransform, decode_image
+from coterie.data.samples.images import ImageTransform, decode_image
 from coterie.errors import JobError
 from coterie.serving.loading.open import open_model
 

@@ -13,8 +13,8 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.data.arrays import TensorSpec
-from coterie.data.sample_files import FileReader
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.sample_files import FileReader
 from coterie.errors import JobError
 from coterie.serving.inputs.input_forms import read_files
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from coterie.errors import CheckpointError
-from coterie.launch.split_run import SplitLoop
+from coterie.launch.split.split_run import SplitLoop
 from coterie.planner.split.stage_costs import StageCosts
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import StoredEvents

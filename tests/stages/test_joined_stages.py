@@ -7,7 +7,7 @@ from itertools import combinations
 import pytest
 
 from coterie.coordinator.state import back_off
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from coterie.runs.log.event_log import StoredEvents
 from coterie.stages import pool
 from tests.stages.network import Network

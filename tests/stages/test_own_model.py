@@ -13,7 +13,7 @@ from torch import nn
 import coterie
 from coterie.config.job import parse_job
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from coterie.model_split import Shard
 from coterie.shards.own_model import ModelOnDisk
 from coterie.stages.training.own_model import SplitOwnModel

@@ -8,9 +8,10 @@ from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from coterie.launch import choose_trainer, split_coordinator
 from coterie.launch.result import RunResult
-from coterie.launch.split_run import SplitLoop
+from coterie.launch.split import split_coordinator
+from coterie.launch.split.split_run import SplitLoop
+from coterie.launch.start import choose_trainer
 from coterie.model_split import StageMachine
 from coterie.stages.pool import AgentPool, in_process_agent
 from coterie.stages.post_training.generator import GeneratorService

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 
 
 @dataclass

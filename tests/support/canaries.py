@@ -25,8 +25,8 @@ import pytest
 from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.config.job import Job, dump_job
 from coterie.engines.processes.data_source import DataSourceProcess
-from coterie.launch.coordinator_process import CoordinatorProcess
-from coterie.launch.split_coordinator import train_split
+from coterie.launch.processes.coordinator_process import CoordinatorProcess
+from coterie.launch.split.split_coordinator import train_split
 from coterie.runs.folder.requests import send_request
 from coterie.runs.recorder import RunRecorder
 from coterie.serving.loading.source import Source

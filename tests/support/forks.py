@@ -14,7 +14,7 @@ from coterie.machine.torch_internals import wrap_group_creation
 PATIENCE_S = 150
 # A process has only one fork server, so all tests share this list. Missing libraries are ignored.
 PRELOADED = [
-    *(__name__, "coterie.cli", "coterie.launch.agent_process", "torch._dynamo"),
+    *(__name__, "coterie.cli", "coterie.launch.processes.agent_process", "torch._dynamo"),
     *("coterie.scripts.ranks.restore.follow", "lightning", "transformers.trainer"),
     *("transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert"),
 ]

@@ -8,7 +8,7 @@ from queue import Queue
 
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.state.base_run import Outbox
 from coterie.errors import JoinError
-from coterie.launch.separate_tasks import SeparateTasksEngine
+from coterie.launch.in_process.separate_tasks import SeparateTasksEngine
 from coterie.transport.control.messages import WhoAreYou
 from tests.support.resume_state import resume_state
 

@@ -8,7 +8,7 @@ from coterie.agents.runtime import effects
 from coterie.coordinator.rounds.script_shares import note_division, script_shares
 from coterie.coordinator.state.run_state import Run
 from coterie.scripts.adapters.patching import AdaptedScript, current_script
-from coterie.scripts.user_loop.loss_check import NUM_TRIAL_STEPS
+from coterie.scripts.user_loop.losses.loss_check import NUM_TRIAL_STEPS
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from tests.support import script_threads

@@ -8,7 +8,7 @@ import yaml
 
 import coterie
 from coterie.config.job import load_job
-from coterie.launch.choose_trainer import launch
+from coterie.launch.start.choose_trainer import launch
 from coterie.runs.log.audit import audit
 from coterie.runs.log.event_log import read
 
@@ -75,7 +75,9 @@ def await_event(run, command, kind, after=-1):
 def kill_coordinator(launcher_pid):
     children = psutil.Process(launcher_pid).children()
     running = (child for child in children if child.status() != psutil.STATUS_ZOMBIE)
-    next(child for child in running if "coterie.launch.split_process" in child.cmdline()).kill()
+    next(
+        child for child in running if "coterie.launch.split.split_process" in child.cmdline()
+    ).kill()
 
 
 def check_undisturbed(run, job_file):

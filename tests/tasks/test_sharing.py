@@ -16,7 +16,7 @@ from torch.utils.data import IterableDataset, TensorDataset, random_split
 import coterie
 from coterie.config.job import parse_job
 from coterie.errors import JobError, JoinError, UserCodeError
-from coterie.launch.table_job import table_job
+from coterie.launch.jobs.table_job import table_job
 from coterie.tasks.datasets.columns import ColumnDataset
 from coterie.tasks.sharing.cache import SampleCache
 from coterie.tasks.sharing.codec import decode, encode

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from coterie.cli import app
 from coterie.cli.machines import join_code
 from coterie.errors import JoinError
-from coterie.launch import stay
+from coterie.launch.processes import stay
 from coterie.machine.addresses import split_host_port
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.control.port_forwarder import (

@@ -17,7 +17,7 @@ def can_train_whole(job: Job, memory_bytes: int, gpu_bits: int = 0) -> bool:
     `gpu_bits` are those in which the GPU with that memory computes by default, or 0 for a CPU.
     """
     from coterie.data.pretrained.weights import ModelSource
-    from coterie.llm.size import model_size
+    from coterie.llm.models.size import model_size
     from coterie.planner.split.memory import fits_whole, saving_bytes
     from coterie.tasks.fine_tuning import max_length
 

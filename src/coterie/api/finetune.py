@@ -20,9 +20,9 @@ from coterie.cli.training.finetune import FinetuneOptions, Finetuning, write_job
 from coterie.cli.training.train import showing_how_to_join
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
-from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
-from coterie.llm.chat_files import file_names, saved_records
+from coterie.launch.start.choose_trainer import launch
+from coterie.llm.training_data.chat_files import file_names, saved_records
 from coterie.machine.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX

@@ -16,7 +16,7 @@ from coterie.cli.models.chat import ChatOptions, open_conversation
 from coterie.cli.output import DEFAULT_RUNS_FOLDER
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.launch.result import RunResult
-from coterie.llm.chat_template import check_messages, check_text
+from coterie.llm.chat.chat_template import check_messages, check_text
 from coterie.serving.models.language_model import LanguageModel
 
 Model = RunResult | str | Path

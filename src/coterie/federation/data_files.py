@@ -1,5 +1,5 @@
 """The documented import path of `read_table`, which job files of federations name."""
 
-from coterie.data.datasets import read_table
+from coterie.data.samples.datasets import read_table
 
 __all__ = ["read_table"]

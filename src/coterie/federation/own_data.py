@@ -16,11 +16,17 @@ from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
 from coterie.config.table_spec import TableSpec
-from coterie.data.csv_table import CsvTable
-from coterie.data.datasets import ImageFiles, class_number, find_images, pixels, read_adjusted_table
-from coterie.data.images import DEEP_MODES, ImageTransform
-from coterie.data.records import read_records
-from coterie.data.table_encoding import known_values, map_cells, map_values
+from coterie.data.features.table_encoding import known_values, map_cells, map_values
+from coterie.data.samples.datasets import (
+    ImageFiles,
+    class_number,
+    find_images,
+    pixels,
+    read_adjusted_table,
+)
+from coterie.data.samples.images import DEEP_MODES, ImageTransform
+from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.records import read_records
 from coterie.errors import JobError, quoted
 from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out

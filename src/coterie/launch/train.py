@@ -26,8 +26,8 @@ from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.former_modules import stored_path
-from coterie.launch.choose_trainer import is_in_process, launch
 from coterie.launch.result import RunResult
+from coterie.launch.start.choose_trainer import is_in_process, launch
 from coterie.machine.terminal import outliving_terminal
 from coterie.machine.torch_device import best_device
 from coterie.monitor.error_lines import print_error

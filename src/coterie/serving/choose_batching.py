@@ -19,7 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import quoted
 from coterie.machine.torch_modules import device_of
 from coterie.serving.inputs.preprocessing import read_tensors

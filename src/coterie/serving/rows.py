@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.serving.models.model import Arrays, ServedModel, batching_of
 

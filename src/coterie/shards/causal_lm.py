@@ -20,14 +20,14 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
 from coterie.errors import JobError
-from coterie.llm.attention import is_packed, use_fused_attention
-from coterie.llm.cache_size import cache_name, window_of
-from coterie.llm.chunked_loss import chunked_loss
-from coterie.llm.loss import autocast
-from coterie.llm.model import adapter_weights
-from coterie.llm.skeleton import empty_model
-from coterie.llm.step_memory import chunk_tokens
-from coterie.llm.tiny_copy import MAX_PARAMS
+from coterie.llm.models.cache_size import cache_name, window_of
+from coterie.llm.models.model import adapter_weights
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.models.tiny_copy import MAX_PARAMS
+from coterie.llm.training.attention import is_packed, use_fused_attention
+from coterie.llm.training.chunked_loss import chunked_loss
+from coterie.llm.training.loss import autocast
+from coterie.llm.training.step_memory import chunk_tokens
 from coterie.machine.torch_modules import base_model
 from coterie.model_split import Shard
 from coterie.shards.columns import BASE, PROBE_TOKENS, Columns

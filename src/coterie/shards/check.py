@@ -13,10 +13,10 @@ from torch import Tensor
 
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError, quoted
-from coterie.llm.attention import check_causal, row_arguments
-from coterie.llm.seeds import seeded
-from coterie.llm.skeleton import new_model
-from coterie.llm.tiny_copy import WINDOW
+from coterie.llm.models.seeds import seeded
+from coterie.llm.models.skeleton import new_model
+from coterie.llm.models.tiny_copy import WINDOW
+from coterie.llm.training.attention import check_causal, row_arguments
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard
 from coterie.shards.traits import source_key, traits_of

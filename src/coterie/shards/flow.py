@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from coterie.llm.attention import row_arguments
-from coterie.llm.skeleton import tensors_of
+from coterie.llm.models.skeleton import tensors_of
+from coterie.llm.training.attention import row_arguments
 from coterie.shards.passes import Key, by_key, call_with
 
 TOKENS = -1  # an origin beside the numbers of the blocks

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from coterie.data.pretrained.weights import ModelSource, StoredTensors
-from coterie.llm.description import blocks_of
-from coterie.llm.model import adapter_weights, initialize_adapter
-from coterie.llm.size import unused_tensors
-from coterie.llm.skeleton import (
+from coterie.llm.models.description import blocks_of
+from coterie.llm.models.model import adapter_weights, initialize_adapter
+from coterie.llm.models.size import unused_tensors
+from coterie.llm.models.skeleton import (
     compute_buffers,
     empty_model,
     placeholder,
@@ -20,8 +20,8 @@ from coterie.llm.skeleton import (
     tensors_of,
     with_empty_adapter,
 )
-from coterie.llm.stored_layout import StoredGroup, check_stored
-from coterie.llm.weight_reader import WeightFormat, needed_groups, read_weights
+from coterie.llm.models.stored_layout import StoredGroup, check_stored
+from coterie.llm.models.weight_reader import WeightFormat, needed_groups, read_weights
 from coterie.model_split import Shard
 from coterie.shards.options import ShardOptions
 

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.token_logprobs import token_logprobs, top_logprobs
-from coterie.llm.token_tree import TokenTree
+from coterie.llm.training.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.training.token_tree import TokenTree
 from coterie.shards.causal_lm import CausalShard
 
 

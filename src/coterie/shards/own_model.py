@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.llm.skeleton import placeholder, tensors_of
+from coterie.llm.models.skeleton import placeholder, tensors_of
 from coterie.model_split import Shard
 from coterie.shards.disk_tensors import DiskTensors
 from coterie.shards.loading import own_tensors

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from coterie.errors import JobError
-from coterie.llm.skeleton import placeholder, tensors_of
+from coterie.llm.models.skeleton import placeholder, tensors_of
 from coterie.model_split import ModelSize, PartSize, Shard
 from coterie.shards.loading import ENDS, own_tensors
 from coterie.shards.own_model import ModelOnDisk

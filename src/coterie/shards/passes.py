@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from coterie.errors import JobError
-from coterie.llm.seeds import seeded
+from coterie.llm.models.seeds import seeded
 
 Forward = Callable[[], Any]  # calls the whole model
 Key = int | str  # the position or the name of an argument; the hidden state has position 0

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 from coterie.config.language_model import LoraSpec
 from coterie.data.pretrained.weights import ModelSource
-from coterie.llm.description import blocks_of
-from coterie.llm.size import model_size
-from coterie.llm.skeleton import empty_model, placeholder, replace_tensors
+from coterie.llm.models.description import blocks_of
+from coterie.llm.models.size import model_size
+from coterie.llm.models.skeleton import empty_model, placeholder, replace_tensors
 from coterie.model_split import ModelSize, Shard
 from coterie.shards.causal_lm import CausalShard, ShardOptions
 from coterie.shards.check import check_architecture, refusing_failures

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 import torch
 
 from coterie.data.pretrained.weights import ModelSource
-from coterie.llm.attention import can_share_prefixes, enable_packing, is_fused, is_packed
-from coterie.llm.description import blocks_of
-from coterie.llm.tiny_copy import tiny_copy
+from coterie.llm.models.description import blocks_of
+from coterie.llm.models.tiny_copy import tiny_copy
+from coterie.llm.training.attention import can_share_prefixes, enable_packing, is_fused, is_packed
 from coterie.shards.flow import Flow, trace_flow
 
 

@@ -35,7 +35,7 @@ from coterie.transport.data.calls import CallServer
 from coterie.transport.fetch.messages import WEIGHT_BLOCKS
 
 # With -P, files in the user's folder cannot shadow installed modules.
-AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.stage_agent")
+AGENT_COMMAND = (sys.executable, "-P", "-m", "coterie.launch.processes.stage_agent")
 # A local process that stays disconnected for this many checks is frozen, and gets restarted.
 NUM_FROZEN_CHECKS, CHECK_S = 20, 1.0
 

@@ -23,22 +23,27 @@ from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.llm.attention import check_causal, enable_packing
-from coterie.llm.chat_examples import ChatExamples, Example, image_files, load_job_examples
-from coterie.llm.description import trains_only_encoders
-from coterie.llm.image_inputs import job_vision
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.loss import summed_losses
-from coterie.llm.model import (
+from coterie.llm.chat.image_inputs import job_vision
+from coterie.llm.models.description import trains_only_encoders
+from coterie.llm.models.model import (
     initialize_adapter,
     keep_only_adapter_in_state,
     load_base,
     load_base_tokenizer,
 )
-from coterie.llm.packing import count_labels
-from coterie.llm.row_limiter import RowLimiter
-from coterie.llm.size import model_size
-from coterie.llm.step_memory import MAX_EXAMPLE_TOKENS, RowLimits, choose_row_limits
+from coterie.llm.models.size import model_size
+from coterie.llm.training.attention import check_causal, enable_packing
+from coterie.llm.training.lora_targets import with_adapter
+from coterie.llm.training.loss import summed_losses
+from coterie.llm.training.packing import count_labels
+from coterie.llm.training.row_limiter import RowLimiter
+from coterie.llm.training.step_memory import MAX_EXAMPLE_TOKENS, RowLimits, choose_row_limits
+from coterie.llm.training_data.chat_examples import (
+    ChatExamples,
+    Example,
+    image_files,
+    load_job_examples,
+)
 from coterie.machine.less_memory import with_less_memory
 from coterie.machine.memory_limit import own_limit_bytes, share_bytes
 from coterie.machine.precision import dtype_name, is_slow, training_dtype

@@ -17,14 +17,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
-from coterie.data.image_folder import (
+from coterie.data.samples.image_folder import (
     LabelledImage,
     class_numbers,
     hold_out,
     hold_out_distinct,
     list_labelled,
 )
-from coterie.data.images import convert_image, decode_image, on_white
+from coterie.data.samples.images import convert_image, decode_image, on_white
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY

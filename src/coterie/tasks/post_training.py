@@ -17,15 +17,15 @@ from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template, stop_token_ids
 from coterie.errors import JobError
-from coterie.llm.chat_examples import Example
-from coterie.llm.chat_template import Tools, end_token_ids
-from coterie.llm.chat_tokens import naming_place
-from coterie.llm.escaped_text import encode
-from coterie.llm.model import load_base_tokenizer
+from coterie.llm.chat.chat_template import Tools, end_token_ids
+from coterie.llm.chat.escaped_text import encode
+from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.post_training.built_in_rewards import check_answer, check_separators
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.pairs import Pairs, load_pairs
 from coterie.llm.post_training.prompts import Prompt, Prompts, load_prompts
+from coterie.llm.training_data.chat_examples import Example
+from coterie.llm.training_data.chat_tokens import naming_place
 from coterie.runs.signature import Signature
 from coterie.tasks.building.references import resolve
 from coterie.tasks.fine_tuning import TOKEN_INPUTS, max_length

@@ -17,12 +17,12 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.column_spec import DEFAULT_WIDTH, ColumnSpec
-from coterie.data.column_cells import MISSING
+from coterie.data.features.column_cells import MISSING
+from coterie.data.features.table_codes import Code, codes_of, num_tokens
 from coterie.data.pretrained.base_model import find_folder
 from coterie.data.pretrained.errors import pretrained_errors
 from coterie.data.pretrained.loading import load_config, without_warnings
 from coterie.data.pretrained.whole_model import load_model
-from coterie.data.table_codes import Code, codes_of, num_tokens
 from coterie.errors import JobError
 
 WORD_DROPOUT, NOISE_STD = 0.1, 0.4  # Both keep a network from memorising rows by their rare words.

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from coterie.coordinator.ranks.coordinator import RanksCoordinator
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.rank_messages import (

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from coterie.llm.cache_size import CacheSize
 from coterie.llm.generation.cache_layout import CacheBudget, CacheLayout
 from coterie.llm.generation.scheduler import Allocate, Batch, Scheduler, Sequence, Snapshots
+from coterie.llm.models.cache_size import CacheSize
 
 FULL = CacheLayout()
 WHOLE_PROMPTS = CacheLayout(splits_prompts=False)

@@ -8,10 +8,10 @@ import pytest
 
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
-from coterie.llm.chat_marks import PairsFound
-from coterie.llm.chats import read_chats
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair
 from coterie.llm.post_training.records import RecordReader
+from coterie.llm.training_data.chat_marks import PairsFound
+from coterie.llm.training_data.chats import read_chats
 
 
 def turns(*texts, system=None):

@@ -5,10 +5,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from coterie.llm import token_tree
-from coterie.llm.chat_examples import IGNORED, Example
 from coterie.llm.post_training.samples import Sample, pack_samples
-from coterie.llm.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.training import token_tree
+from coterie.llm.training.token_logprobs import token_logprobs, top_logprobs
+from coterie.llm.training_data.chat_examples import IGNORED, Example
 
 NUM_TOKENS, WIDTH, CHUNK_TOKENS = 3, 4, 5  # With few tokens, sequences also agree by chance.
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 from coterie.scripts.ranks import agent, rank_main
 from coterie.scripts.ranks.contract import RunAccess
 from coterie.transport.connection.locator import Locator

@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import coterie
 from coterie.errors import CheckpointError, JobError
 from coterie.scripts.user_loop import api
-from coterie.scripts.user_loop.gradient_accumulation import AccumulatingLoader
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.micro_batches import MicroBatchWeights
+from coterie.scripts.user_loop.steps.gradient_accumulation import AccumulatingLoader
+from coterie.scripts.user_loop.steps.micro_batches import MicroBatchWeights
 
 PAIRS = TensorDataset(torch.eye(4), torch.arange(4))
 

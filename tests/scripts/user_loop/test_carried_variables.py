@@ -7,7 +7,7 @@ import textwrap
 
 import pytest
 
-from coterie.scripts.user_loop.carried_variables import is_carried
+from coterie.scripts.user_loop.state.carried_variables import is_carried
 
 LOOPS = """
 lowest = patience = average = seen = 1

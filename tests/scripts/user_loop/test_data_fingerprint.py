@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
-from coterie.scripts.user_loop.data_fingerprint import take_fingerprint
+from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
 
 IMAGES = torch.randn(200, 3, 4, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(200) % 7

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import ScriptLoop
-from coterie.scripts.user_loop.multi_optimizer import optimizers_of
+from coterie.scripts.user_loop.steps.multi_optimizer import optimizers_of
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.training.learner import ModelLearner
 

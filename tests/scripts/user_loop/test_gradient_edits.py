@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
-from coterie.scripts.user_loop.gradient_edits import GradientWatch
+from coterie.scripts.user_loop.steps.gradient_edits import GradientWatch
 from tests.support.gradient_edits import EDITS, clip
 from tests.support.losses import make_model, make_samples
 from tests.support.shared_losses import NUM_SAMPLES, STEP_SIZE, assert_exact, run_shared, weights_of

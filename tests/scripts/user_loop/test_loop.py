@@ -17,15 +17,15 @@ from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import DataLoader
 
 from coterie.errors import TrainingError
-from coterie.scripts.user_loop.batch_order import BatchOrder
+from coterie.scripts.user_loop.batches.batch_order import BatchOrder
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.scripts.user_loop.micro_batches import split_batch
-from coterie.scripts.user_loop.prefetch import fetch_batch
-from coterie.scripts.user_loop.schedules import SchedulerProxy, SharedScheduler
-from coterie.scripts.user_loop.script_calls import follow_script, wrap_backward
-from coterie.scripts.user_loop.shared_loader import SharedLoader
-from coterie.scripts.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, SummedLosses
+from coterie.scripts.user_loop.steps.micro_batches import split_batch
+from coterie.scripts.user_loop.steps.schedules import SchedulerProxy, SharedScheduler
+from coterie.scripts.user_loop.steps.script_calls import follow_script, wrap_backward
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.sync import fragments
 from coterie.sync.parser import parse

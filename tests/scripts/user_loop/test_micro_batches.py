@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from coterie.scripts.user_loop.micro_batches import MicroBatchWeights
+from coterie.scripts.user_loop.steps.micro_batches import MicroBatchWeights
 
 
 @pytest.mark.parametrize("stated", [False, True])

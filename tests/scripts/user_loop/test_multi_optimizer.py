@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.loop import ScriptLoop
-from coterie.scripts.user_loop.multi_optimizer import JointStep, Several, optimizers_of
+from coterie.scripts.user_loop.steps.multi_optimizer import JointStep, Several, optimizers_of
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 
 

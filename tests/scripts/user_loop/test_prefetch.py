@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from coterie.scripts.user_loop import prefetch
-from coterie.scripts.user_loop.prefetch import BatchFetcher, pack_samples
+from coterie.scripts.user_loop.batches import prefetch
+from coterie.scripts.user_loop.batches.prefetch import BatchFetcher, pack_samples
 from coterie.training.random_state import RandomState
 
 

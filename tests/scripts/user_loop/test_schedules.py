@@ -18,7 +18,11 @@ from torch.optim.lr_scheduler import (
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.loop import ScriptLoop
-from coterie.scripts.user_loop.schedules import SharedScheduler, SharedSchedules, find_schedulers
+from coterie.scripts.user_loop.steps.schedules import (
+    SharedScheduler,
+    SharedSchedules,
+    find_schedulers,
+)
 
 
 def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:

@@ -21,14 +21,14 @@ from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.config.user_code import write_sources
 from coterie.errors import JobError, TrainingError
-from coterie.launch.choose_trainer import script_job
+from coterie.launch.start.choose_trainer import script_job
 from coterie.machine.cpu_quota import CpuGrant
 from coterie.runs.checkpoints.best_weights import BEST_FILE, known_value
 from coterie.scripts.user_loop import loop
 from coterie.scripts.user_loop.api import SingleAgent
 from coterie.scripts.user_loop.group_agent import ScriptContext
+from coterie.scripts.user_loop.output.script_files import ScriptFiles, ScriptStatus
 from coterie.scripts.user_loop.script import run_script
-from coterie.scripts.user_loop.script_files import ScriptFiles, ScriptStatus
 from coterie.scripts.user_loop.tracked_script import open_run
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.scripts.user_loop.script_calls import take_over_clipping
+from coterie.scripts.user_loop.steps.script_calls import take_over_clipping
 
 
 @pytest.mark.parametrize("is_own", [True, False])

@@ -7,8 +7,8 @@ from rich.console import Console
 
 from coterie.coordinator.user_scripts import output_events
 from coterie.monitor.screen import LiveScreen, PlainScreen
-from coterie.scripts.user_loop import script_output
-from coterie.scripts.user_loop.script_output import OutputForwarder
+from coterie.scripts.user_loop.output import script_output
+from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.encoding import encode
 
 

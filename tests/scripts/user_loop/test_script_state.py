@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.errors import JobError, TrainingError
 from coterie.scripts.user_loop.api import SingleAgent
-from coterie.scripts.user_loop.registered_state import RegisteredState
+from coterie.scripts.user_loop.state.registered_state import RegisteredState
 from coterie.transport.control.messages import IndexMiscounted, SendState
 from tests.support.script_threads import STOP, group, offer, run_agents, steps
 

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.scripts.user_loop.api import SingleAgent
-from coterie.scripts.user_loop.summed_loss import (
+from coterie.scripts.user_loop.losses.summed_loss import (
     LoaderSizes,
     SummedLosses,
 )

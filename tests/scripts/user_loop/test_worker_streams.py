@@ -5,8 +5,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from coterie.scripts.adapters.script_batches import ScriptBatches
-from coterie.scripts.user_loop.batch_order import BatchOrder
-from coterie.scripts.user_loop.prefetch import fetch_batch
+from coterie.scripts.user_loop.batches.batch_order import BatchOrder
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 
 pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore:This DataLoader")]

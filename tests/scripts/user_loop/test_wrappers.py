@@ -17,9 +17,9 @@ from torch.utils.data import (
 
 from coterie.errors import JobError
 from coterie.scripts.user_loop.api import SingleAgent
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.scripts.user_loop.prefetch import fetch_batch
-from coterie.scripts.user_loop.shared_loader import SharedLoader
 from coterie.scripts.user_loop.thread_handoff import EpochRequest
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.tasks.datasets.passes import Streamed as Numbered

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.descriptions import (
     describe_api,

@@ -12,7 +12,7 @@ import time
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving import batching
 from coterie.serving.http import server as server_module
 from coterie.serving.http.app import Limits, ServingApp

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http import connections
 from coterie.serving.http import server as server_module
 from coterie.serving.http.app import Limits

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from coterie.data.arrays import DATATYPES
+from coterie.data.samples.arrays import DATATYPES
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (
     array_from_binary,

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict, write_predictions
 from tests.support.asgi import SumModel

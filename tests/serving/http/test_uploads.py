@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.uploads import MAX_FILES
 from tests.support.asgi import SumModel, answer_of

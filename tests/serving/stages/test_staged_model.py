@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.inputs.preprocessing import Preprocessing
 from coterie.serving.models.torch_model import TorchModel
 from coterie.serving.stages.pipeline import StagedModel, Stages

@@ -16,9 +16,9 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import read_sources, write_sources
+from coterie.data.files.sources import DataSource
 from coterie.data.pretrained.model_files import SENDABLE_FILES, names_own_code
 from coterie.data.pretrained.received_models import write_origin
-from coterie.data.sources import DataSource
 from coterie.errors import JobError
 from coterie.runs.folder.backup_folder import (
     CODE_FILES,

@@ -1,9 +1,9 @@
 """The effects that a worker yields and an executor carries out.
 
-Effects let the same worker run on real sockets and clocks (`launch.agent_process`) and in virtual
-time (`engines.simulation`). The executor raises `Aborted` in the worker if a collective operation
-is aborted, and it raises a computation's errors at the point where the computation was requested.
-The operations of `sync.collective_ops` are effects too.
+Effects let the same worker run on real sockets and clocks (`launch.processes.agent_process`) and in
+virtual time (`engines.simulation`). The executor raises `Aborted` in the worker if a collective
+operation is aborted, and it raises a computation's errors at the point where the computation was
+requested. The operations of `sync.collective_ops` are effects too.
 """
 
 from __future__ import annotations

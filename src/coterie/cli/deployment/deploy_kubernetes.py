@@ -126,7 +126,7 @@ def _check_local_files(job: Job, options: KubernetesOptions) -> None:
     """Refuse a language model's files beside the job, which a ConfigMap of code leaves out."""
     if not isinstance(job.task, LanguageModelSpec) or options.code != "files":
         return
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
 
     named = {"model": [job.task.model], **data_paths(job)}
     for key, path in ((key, path) for key, paths in named.items() for path in paths):

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from coterie.machine.parent_process import ProcessWatchdog
     from coterie.transport.control.keys import JoinKey
 
-AGENT_MODULE = "coterie.launch.agent_process"
+AGENT_MODULE = "coterie.launch.processes.agent_process"
 _NOT_FOR_GUESTS = (
     "--accept-code and --name cannot be combined with --data. A guest runs its own code and "
     "gets its name from its key."
@@ -264,7 +264,7 @@ def _stay(code: str, name: str | None, options: LendOptions) -> None:
 def _join_with_gpus(
     endpoint: str, key: Path | JoinKey, name: str | None, options: LendOptions, gpus: Sequence[str]
 ) -> None:
-    from coterie.launch.gpu_agents import join_with_gpus
+    from coterie.launch.processes.gpu_agents import join_with_gpus
 
     name = _check_access(endpoint, key, _choose_name(name), options.wait, name is None)
     threads = options.threads or max(1, int(granted_cores()) // len(gpus))
@@ -300,7 +300,7 @@ def _join_as_agent(
     shares_models = options.accept_code or bool({"*", MODELS_PERMISSION} & {*allowed_modules})
     with files or nullcontext(), nullcontext() if shares_models else withholding_models():
         import_torch(AGENT_MODULE)
-        from coterie.launch import agent_process as agent
+        from coterie.launch.processes import agent_process as agent
 
         if not int(pid):
             _announce_agent_device()
@@ -327,7 +327,7 @@ def stand_by(
     with command_output(as_json=False):
         watch = _watch_parent(beside)
         import_torch(AGENT_MODULE)
-        from coterie.launch import agent_process as agent
+        from coterie.launch.processes import agent_process as agent
         from coterie.machine.throttle import DutyCycle
 
         join_settings = agent.JoinSettings(endpoint, key, root, watch, is_preemptible=True)

@@ -103,7 +103,7 @@ def evaluate(
 
 
 def _score_file(run: str, files: list[Path], options: EvaluateOptions, runs: Path) -> Report:
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
     from coterie.machine.devices import announce_device
     from coterie.serving.loading.load import load_trained
     from coterie.serving.loading.source import Source

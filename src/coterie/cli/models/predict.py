@@ -97,8 +97,8 @@ def predict(
 
 
 def _input_paths(names: list[Path]) -> list[Path]:
-    from coterie.data.images import list_images
-    from coterie.data.sources import files_of
+    from coterie.data.files.sources import files_of
+    from coterie.data.samples.images import list_images
 
     images = [image for name in names if name.is_dir() for image in list_images(name)[0]]
     return [*images, *(file.path for name in names for file in files_of(name))]

@@ -131,7 +131,7 @@ def _has_weights(source: str, step: str, runs: Path) -> bool:
 
 
 def _serve_inviting(session: ServeSession, source: sources.Source) -> None:
-    from coterie.launch.open_job import can_ship
+    from coterie.launch.jobs.open_job import can_ship
     from coterie.transport.pairing.server import PairingServer
 
     if source.job and can_ship(source.job.model_copy(update={"root": source.root})):
@@ -187,7 +187,7 @@ def replica(
 ) -> None:
     """Serve the requests that the parent server forwards."""
     with command_output(as_json=False):
-        from coterie.launch.stage_agent import run_local_agent
+        from coterie.launch.processes.stage_agent import run_local_agent
         from coterie.serving.http.access import Access
         from coterie.serving.replicas.replica import Replica
 
@@ -361,7 +361,7 @@ def stage(
 ) -> None:
     """Compute one pipeline stage for the parent server."""
     with command_output(as_json=False):
-        from coterie.launch.stage_agent import run_local_agent
+        from coterie.launch.processes.stage_agent import run_local_agent
         from coterie.serving.loading import source as sources
         from coterie.serving.stages.outline import build_untrained
         from coterie.serving.stages.stage import PredictionStage

@@ -74,8 +74,8 @@ def _plan(options: ModelPlanOptions, work: Work, machines: list[StageMachine]) -
     from coterie.capacity.model_plan import ModelPlan
     from coterie.config.language_model import LoraSpec
     from coterie.data.pretrained.weights import ModelSource
-    from coterie.llm.quantized import check_bits, check_trainable, quantization_of
-    from coterie.llm.size import model_size
+    from coterie.llm.models.size import model_size
+    from coterie.llm.quantization.quantized import check_bits, check_trainable, quantization_of
     from coterie.model_split import Generation
     from coterie.shards.split_size import split_size
     from coterie.stages.generation.check import check_generation

@@ -17,7 +17,7 @@ from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 
 if TYPE_CHECKING:
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
 
 TABLE_SUFFIXES = (
     *(".csv", ".tsv", ".parquet", ".xlsx", ".jsonl"),
@@ -134,13 +134,13 @@ class DataOptions:
     def job_values(self, data: DataSource, root: Path) -> tuple[dict[str, Any], list[str]]:
         """Return the keys of a job in the folder `root` for this data, and lines to show."""
         if data.is_dir():
-            from coterie.launch.image_job import image_job
+            from coterie.launch.jobs.image_job import image_job
 
             return image_job(
                 data.path, self.model, root, Path(self.validation) if self.validation else None
             )
-        from coterie.launch.held_out import HeldOutOptions
-        from coterie.launch.table_job import SchemaOptions, table_job
+        from coterie.launch.jobs.held_out import HeldOutOptions
+        from coterie.launch.jobs.table_job import SchemaOptions, table_job
 
         is_classification = None if self.objective is None else self.objective == "classification"
         schema = SchemaOptions(self.date_order and self.date_order.value, self.model)
@@ -185,7 +185,7 @@ def job_name(data: Path | DataSource) -> str:
     >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
     ('My-people-2', 'model')
     """
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
 
     source = DataSource.of(data)
     stem = source.path.resolve().name if source.is_dir() else source.stem

@@ -38,14 +38,14 @@ from coterie.cli.training.train import (
 from coterie.config.chat_options import ColumnRole
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
-from coterie.launch.early_imports import fork_server
+from coterie.launch.start.early_imports import fork_server
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.launch.finetune import FinetuningJob
+    from coterie.launch.jobs.finetune import FinetuningJob
 
 DEFAULT_RANK = 8
 ONLINE_RANK = 4  # Generators receive the adapter after each step.
@@ -298,7 +298,7 @@ def finetune(
 
 def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput) -> None:
     """Show an example, and the warnings that the run would otherwise show."""
-    from coterie.llm.example_text import example_lines
+    from coterie.llm.training_data.example_text import example_lines
 
     heading = "This is the first example. Only the lines marked TRAINED count towards the loss."
     if prepared.values["task"].keys() & {"grpo", "distillation"}:
@@ -325,10 +325,10 @@ def write_job(
 ) -> tuple[Path, FinetuningJob]:
     """Check the model and the data, and write the job file into the working directory."""
     from coterie.config.installed import require_package
-    from coterie.data.sources import DataSource
-    from coterie.launch.earlier_run import find_earlier_run, merged_model
-    from coterie.launch.finetune import finetuning_job, names_in_job
-    from coterie.launch.post_training_job import check_functions
+    from coterie.data.files.sources import DataSource
+    from coterie.launch.jobs.earlier_run import find_earlier_run, merged_model
+    from coterie.launch.jobs.finetune import finetuning_job, names_in_job
+    from coterie.launch.jobs.post_training_job import check_functions
 
     source = DataSource.of(data)
     task, overrides = options.task(model, names_in_job(source)), options.overrides()
@@ -396,8 +396,8 @@ class Finetuning:
     ) -> Finetuning:
         """Load the job file, and show the base model's response."""
         from coterie.config.job import load_job
-        from coterie.launch.finetune import response_before
-        from coterie.launch.split_choice import is_split
+        from coterie.launch.jobs.finetune import response_before
+        from coterie.launch.split.split_choice import is_split
         from coterie.runs.checkpoints.checkpoint import load_resumable
 
         job = options.with_invitation(load_job(path), options.changed_keys)
@@ -416,7 +416,7 @@ class Finetuning:
 
     def finish(self, run_folder: Path) -> dict[str, Any]:
         """Show the trained model's response, and return more fields for the JSON summary."""
-        from coterie.launch.finetune import response_after
+        from coterie.launch.jobs.finetune import response_after
 
         texts = dict(self.texts)
         if texts and self.prepared.sample:

@@ -20,7 +20,7 @@ from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
 
 PACKAGE = Path(__file__).resolve().parents[2]
 
@@ -111,7 +111,7 @@ def _find_data(
     path: Path, others: Sequence[Path], task: str, kind: InitKind, options: DataOptions
 ) -> DataSource | None:
     """Return the data that the argument or `--task` names, or None for a task in Python."""
-    from coterie.data.sources import DataSource
+    from coterie.data.files.sources import DataSource
 
     data = DataSource.of([task or path, *others])
     # A module often has the name of the folder with its data, so a folder needs its slash.

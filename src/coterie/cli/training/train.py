@@ -39,7 +39,7 @@ from coterie.cli.output import (
 from coterie.cli.training.data_job import DataOptions, write_data_job
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
 from coterie.errors import CoterieError, JobError
-from coterie.launch.early_imports import fork_server, fork_server_for, fork_server_for_file
+from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.machine.terminal import outliving_terminal
@@ -143,7 +143,7 @@ class LearnOptions(MachineOptions):
 
     def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
         """Return the job, opened to other machines if `--invite` is given."""
-        from coterie.launch.open_job import inviting_job
+        from coterie.launch.jobs.open_job import inviting_job
 
         return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
 
@@ -213,7 +213,7 @@ def demo(
     with command_output(as_json) as write_output:
         name = f"demo-{datetime.now():%Y%m%d-%H%M%S}"
         if what == "knowledge":
-            from coterie.launch.knowledge_demo import compare_arms
+            from coterie.launch.demos.knowledge_demo import compare_arms
 
             with showing_run(write_output, dashboard, as_json, as_lines) as show:
                 result = compare_arms(name, runs, show)
@@ -223,7 +223,7 @@ def demo(
             raise JobError(
                 f"There is no demo named {what!r}. Run `coterie demo` or `coterie demo knowledge`."
             )
-        from coterie.launch.demo import job
+        from coterie.launch.demos.demo import job
 
         screen = showing_run(write_output, dashboard, as_json, as_lines)
         run_job(job(name), runs, None, screen, write_output)
@@ -267,7 +267,7 @@ def train(
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
         stack.enter_context(fork_server_for_file(path := paths[0], overrides))
         from coterie.config.job import load_job
-        from coterie.data.sources import DataSource
+        from coterie.data.files.sources import DataSource
 
         if options.is_data(data := DataSource.of(paths)):
             if options.resume or options.resume_from or options.continues:
@@ -275,7 +275,7 @@ def train(
                     f"A run is resumed from its job file, not from {data}. Name the job file that "
                     "the first command wrote, as in: coterie train NAME.yaml --resume"
                 )
-            from coterie.data.kept_tables import keeping_tables
+            from coterie.data.tables.kept_tables import keeping_tables
 
             stack.enter_context(keeping_tables())
             path, overrides = write_data_job(data, options, overrides, write_output), []
@@ -331,7 +331,7 @@ def run_job(
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
     with fork_server_for(job):
-        from coterie.launch.choose_trainer import launch
+        from coterie.launch.start.choose_trainer import launch
 
         gc.freeze()  # Collecting the imported modules would delay the exit.
         with screen as shown, showing_how_to_join(job, invites, shown, write_output) as show:
@@ -366,7 +366,7 @@ def showing_how_to_join(
 
 def _invite_options(job: Job) -> str:
     """Return the options that invite to a resumed run without offering more than before."""
-    from coterie.launch.open_job import can_ship
+    from coterie.launch.jobs.open_job import can_ship
 
     options = ["--invite"]
     if host_of(job.listen) in LOOPBACK_HOSTS:
@@ -452,7 +452,7 @@ def run(
     has_agents = not options.alone and options.agents != 0
     imports = fork_server("script", Path(words[0])) if has_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
-        from coterie.launch.choose_trainer import script_job
+        from coterie.launch.start.choose_trainer import script_job
 
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
         job = script_job(Path(words[0]), words[1:], {}, overrides)
@@ -543,7 +543,7 @@ def up(
         coterie up train.py --epochs 10
     """
     with command_output(as_json) as write_output:
-        from coterie.launch.open_job import is_overridden
+        from coterie.launch.jobs.open_job import is_overridden
 
         # A job with no local agents is invalid until its remote agents have been added.
         common = replace(options, agents=options.agents or None)
@@ -561,8 +561,8 @@ def up(
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
     """Load a job file, or build the job that runs a script."""
     if path.suffix == ".py":
-        from coterie.launch.choose_trainer import script_job
-        from coterie.launch.open_job import ONE_DAY_S
+        from coterie.launch.jobs.open_job import ONE_DAY_S
+        from coterie.launch.start.choose_trainer import script_job
 
         return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
     if args:
@@ -578,7 +578,7 @@ def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]
 def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
     """Return the job with remote agents and an address that they can reach."""
     from coterie.config.job import parse_job
-    from coterie.launch.open_job import ONE_DAY_S, inviting_address, reachable_address
+    from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_address, reachable_address
 
     job_data = options.with_keys(job).model_dump(by_alias=True)
     agents = options.agent_settings(job_data["agents"])
@@ -644,7 +644,7 @@ def _load_job(path: Path, options: FederateFlags) -> Job:
     from coterie.config.installed import check_installed
     from coterie.config.job import load_job
     from coterie.config.named_code import check_named_code
-    from coterie.launch.open_job import inviting_job
+    from coterie.launch.jobs.open_job import inviting_job
 
     if options.invite and options.simulate:
         raise JobError("--simulate has no real guests to invite. Remove --invite or --simulate.")

@@ -13,8 +13,8 @@ from typing import Any, Literal
 
 from coterie.config.job import Job
 from coterie.coordinator.files.offer import RunOffer
-from coterie.data.images import list_images
-from coterie.data.sources import DataSource
+from coterie.data.files.sources import DataSource
+from coterie.data.samples.images import list_images
 from coterie.errors import CheckpointError, CoterieError
 from coterie.runs.checkpoints import checkpoint
 from coterie.runs.checkpoints.manifest import META_FILE, read_meta

@@ -41,7 +41,7 @@ class DataSourceProcess:
         broker.provide(SAMPLES_SERVICE, self.respond)
 
     def _start(self) -> None:
-        command = [sys.executable, "-m", "coterie.launch.data_source"]
+        command = [sys.executable, "-m", "coterie.launch.processes.data_source"]
         command += [str(self._run_folder / "job.yaml"), str(os.getpid())]
         # Local agents use the same hash seed, which decides the order of sets.
         env = {"PYTHONHASHSEED": "0", **os.environ, "OMP_NUM_THREADS": "1"}

@@ -19,9 +19,9 @@ from coterie.config.job import Job, parse_job
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import TrainingError
-from coterie.launch.choose_trainer import launch
 from coterie.launch.result import RunResult
 from coterie.launch.self_test.comparison import HALF_TOLERANCE, Outcome, compare
+from coterie.launch.start.choose_trainer import launch
 from coterie.llm.generation.engine import Engine
 from coterie.llm.generation.request import Output, Request, Sampling
 from coterie.machine.child_process import EXIT_INTERRUPTED

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from coterie.data.pretrained.adapter_folder import PEFT_PREFIX, apply_adapter
 from coterie.data.pretrained.model_files import ADAPTER_WEIGHTS_FILE
 from coterie.errors import JobError
-from coterie.llm.description import text_model
 from coterie.llm.export.merge import MERGE_TOLERANCE
+from coterie.llm.models.description import text_model
 
 Rename = Callable[[str], str]
 

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from coterie.data.pretrained.model_files import CONFIG_FILE, TEMPLATES, TEXT_SUFFIXES
-from coterie.llm.chat_template import end_token_ids
-from coterie.llm.quantized import without_quantization
+from coterie.llm.chat.chat_template import end_token_ids
+from coterie.llm.quantization.quantized import without_quantization
 
 GENERATION_FILE, TEMPLATE_FILE = "generation_config.json", "chat_template.jinja"
 DTYPE_KEYS = ("dtype", "torch_dtype")

@@ -26,9 +26,9 @@ from coterie.data.pretrained.weights_files import (
     TensorPlace,
     bytes_of,
 )
-from coterie.llm.frozen import FrozenWeight, rounded
-from coterie.llm.quantized_files import packed_weights, unpacked_names
-from coterie.llm.stored_layout import StoredGroup, stored_groups, stored_quantization
+from coterie.llm.models.stored_layout import StoredGroup, stored_groups, stored_quantization
+from coterie.llm.quantization.frozen import FrozenWeight, rounded
+from coterie.llm.quantization.quantized_files import packed_weights, unpacked_names
 from coterie.machine.byte_ranges import LocalFile
 
 ReadRows = Callable[[slice | None], Tensor]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.errors import CoterieError, quoted
-from coterie.llm.chat_template import end_token_ids
+from coterie.llm.chat.chat_template import end_token_ids
 from coterie.llm.constraints.matcher import Matcher, vocabulary_of
 from coterie.llm.generation.request import (
     Draw,

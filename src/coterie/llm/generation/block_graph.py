@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.frozen import FrozenWeight
 from coterie.llm.generation.adapters import Update, lora_update
 from coterie.llm.generation.linear import is_peft
-from coterie.llm.integer_matrix import IntegerMatrix
 from coterie.llm.kernels.graph import CONTRIB, Branch, Graph, Session
 from coterie.llm.kernels.product import Kernel, add_product, kernel_for
+from coterie.llm.quantization.frozen import FrozenWeight
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
 
 INPUTS = {
     **dict.fromkeys(("projects", "attends", "finishes"), torch.bool),

@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from coterie.llm.cache_size import CacheSize
+from coterie.llm.models.cache_size import CacheSize
 
 
 @dataclass(frozen=True)

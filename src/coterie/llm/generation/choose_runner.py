@@ -14,13 +14,6 @@ from typing import Literal, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from coterie.llm.cache_size import (
-    MANY_TOKENS,
-    cache_layers,
-    is_standard,
-    layer_sizes,
-    window_of,
-)
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.generation.cpu_kernels import KernelRunner, integer_blocks, kernel_names
 from coterie.llm.generation.integer_block import MIN_QUERIES
@@ -38,6 +31,13 @@ from coterie.llm.generation.standard_attention import (
 )
 from coterie.llm.generation.tokenwise import find_tokenwise
 from coterie.llm.kernels.product import INT8
+from coterie.llm.models.cache_size import (
+    MANY_TOKENS,
+    cache_layers,
+    is_standard,
+    layer_sizes,
+    window_of,
+)
 
 PROMPT_TOKENS, NEW_TOKENS = 9, 3  # of the check
 FLOAT32_TOLERANCE, HALF_TOLERANCE = 2e-4, 0.05  # as fractions of the range of the outputs

@@ -10,7 +10,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.frozen import FrozenWeight
 from coterie.llm.generation.block_graph import IntegerLayer, integer_layer
 from coterie.llm.generation.fused_block import PROJECTIONS, is_standard_block
 from coterie.llm.generation.integer_block import IntegerBlock
@@ -18,6 +17,7 @@ from coterie.llm.generation.runner import ModelPart, Runner, all_modules
 from coterie.llm.generation.scheduler import Batch
 from coterie.llm.kernels.packed_matrix import pack_matrices, packed_kernels
 from coterie.llm.kernels.product import is_close
+from coterie.llm.quantization.frozen import FrozenWeight
 from coterie.machine.mapped_files import release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.onnx_runtime import without_torch_workers

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError, format_size
-from coterie.llm.description import blocks_of
 from coterie.llm.generation.adapter_runner import has_one_row_per_token, run_adapters
 from coterie.llm.generation.adapters import adapts_only_dense_layers, selecting
 from coterie.llm.generation.base_engine import (
@@ -32,7 +31,8 @@ from coterie.llm.generation.speculation.draft_model import DraftModel
 from coterie.llm.generation.speculation.speculator import Speculator
 from coterie.llm.generation.whole_model import whole_model_runner
 from coterie.llm.generation.whole_prompt_logits import whole_prompt_logits
-from coterie.llm.gpu_kernels import use_gpu_kernels
+from coterie.llm.models.description import blocks_of
+from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
 from coterie.machine.torch_device import free_bytes
 from coterie.machine.torch_modules import base_model
 

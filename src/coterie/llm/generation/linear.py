@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.frozen import FrozenWeight
 from coterie.llm.generation.adapters import (
     AdaptedLinear,
     Update,
@@ -23,6 +22,7 @@ from coterie.llm.generation.adapters import (
     add_selected,
     lora_reader,
 )
+from coterie.llm.quantization.frozen import FrozenWeight
 from coterie.machine.torch_internals import float16_product
 
 Product = Callable[[Tensor], Tensor]

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from coterie.llm.cache_size import CacheSize
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.generation.device_attention import DeviceBatch
 from coterie.llm.generation.kv_caches import SLACK_TOKENS, KvCaches
 from coterie.llm.generation.runner import ModelPart
 from coterie.llm.generation.scheduler import Batch, Chunk
 from coterie.llm.generation.standard_attention import Attention, library_attention, set_attention
+from coterie.llm.models.cache_size import CacheSize
 
 ATTENTION = "coterie_cached"  # The registry is global, so training uses another name.
 

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.cache_size import cache_layers, tensors_in
 from coterie.llm.generation.lockstep import Forward, intercepting
 from coterie.llm.generation.runner import ModelPart, all_modules, example_pass
 from coterie.llm.generation.sequence_caches import copy_of
+from coterie.llm.models.cache_size import cache_layers, tensors_in
 
 PROMPT_TOKENS, CHUNK_TOKENS = 5, 3
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.llm.cache_size import cache_layers, is_standard, tensors_in, window_of
 from coterie.llm.generation.scheduler import Allocate, Change, Release
+from coterie.llm.models.cache_size import cache_layers, is_standard, tensors_in, window_of
 
 APPENDED = ("keys", "values", "indexer_keys", "indexer_position_ids")  # in full attention layers
 

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from coterie.llm.cache_size import cache_layers, window_of
 from coterie.llm.generation.runner import ModelPart, example_pass
+from coterie.llm.models.cache_size import cache_layers, window_of
 
 WATCHED = "coterie_watched"
 LAYERS = ("DynamicLayer", "DynamicSlidingWindowLayer")

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from coterie.llm.cache_size import tensors_in
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.lockstep import Call, Forward, Joint, form_of, intercepting
 from coterie.llm.generation.runner import ModelPart, all_modules, example_pass
+from coterie.llm.models.cache_size import tensors_in
 
 CHUNK_SIZES = (5, 3, 1)  # A dimension that has these sizes in turn is that of the tokens.
 LOUDNESS = 64  # The other rows are this much larger, so that a small leak shows.

@@ -11,8 +11,6 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.model_cache import cache_folder
 from coterie.errors import JobError, quoted
-from coterie.llm.cache_size import cache_name
-from coterie.llm.description import blocks_of
 from coterie.llm.generation.cache_layout import CacheLayout
 from coterie.llm.generation.choose_runner import (
     NEW_TOKENS,
@@ -31,6 +29,8 @@ from coterie.llm.generation.request import Limits
 from coterie.llm.generation.runner import positions_of
 from coterie.llm.generation.scheduler import Batch, Chunk, Release, logit_rows
 from coterie.llm.generation.standard_attention import Attention
+from coterie.llm.models.cache_size import cache_name
+from coterie.llm.models.description import blocks_of
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.precision import FLOAT16_REMEDY

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from coterie.llm.gguf.file import UnsupportedError
-from coterie.llm.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
-from coterie.llm.integer_rounding import round_blocks
+from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes, unpack_codes
+from coterie.llm.quantization.integer_rounding import round_blocks
 
 if TYPE_CHECKING:
     from gguf import GGMLQuantizationType

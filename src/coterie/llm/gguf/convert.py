@@ -27,8 +27,8 @@ from coterie.llm.gguf.layout import find_weights
 from coterie.llm.gguf.settings import Settings
 from coterie.llm.gguf.tokenizer import build_tokenizer, generation_settings, special_ids
 from coterie.llm.gguf.weight import Weight
-from coterie.llm.quantized import CONFIG_KEY, GGUF
-from coterie.llm.skeleton import empty_model
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.quantization.quantized import CONFIG_KEY, GGUF
 from coterie.machine.precision import dtype_name
 
 NOTABLE_GROWTH = 1.2

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coterie.data.pretrained.loading import VERBATIM_KEY
-from coterie.llm.chat_template import QUESTION, ChatTemplate, Tools
+from coterie.llm.chat.chat_template import QUESTION, ChatTemplate, Tools
+from coterie.llm.chat.template_options import with_other_template
+from coterie.llm.chat.tool_calls import PROBE_TOOL
 from coterie.llm.gguf.file import UnsupportedError
 from coterie.llm.gguf.settings import Settings
 from coterie.llm.gguf.word_patterns import LIKE_LLAMA3, WORD_PATTERNS
-from coterie.llm.template_options import with_other_template
-from coterie.llm.tool_calls import PROBE_TOOL
 
 KEY, TEMPLATE, SPACE = "tokenizer.ggml.", "tokenizer.chat_template", "▁"
 ROLES = {"unk": "unknown", "bos": "bos", "eos": "eos", "pad": "padding"}

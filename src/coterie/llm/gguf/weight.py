@@ -13,8 +13,8 @@ from torch import Tensor
 from coterie.data.pretrained.weights_files import TensorInfo
 from coterie.llm.gguf.blocks import FLOAT_TYPES, float_rows, integer_rows, joined
 from coterie.llm.gguf.file import StoredTensor, UnsupportedError
-from coterie.llm.integer_matrix import IntegerMatrix
-from coterie.llm.quantized_files import integer_tensors
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
+from coterie.llm.quantization.quantized_files import integer_tensors
 
 CHUNK_VALUES = 1 << 20
 

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from coterie.data.pretrained.model_cache import cache_folder
-from coterie.llm.frozen import FrozenWeight, StoredMatrix, Transposed
-from coterie.llm.integer_matrix import IntegerMatrix
 from coterie.llm.kernels.graph import Graph, Session
 from coterie.llm.kernels.product import Kernel, add_product, kernel_for
+from coterie.llm.quantization.frozen import FrozenWeight, StoredMatrix, Transposed
+from coterie.llm.quantization.integer_matrix import IntegerMatrix
 from coterie.machine.mapped_files import file_backed, release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory
 

@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from coterie.errors import JobError, quoted
-from coterie.llm.integer_matrix import IntegerMatrix, pack_codes
 from coterie.llm.kernels.graph import CONTRIB, Graph
+from coterie.llm.quantization.integer_matrix import IntegerMatrix, pack_codes
 
 VARIABLE = "COTERIE_KERNEL"
 INT8, FLOAT32, PORTABLE = "int8", "float32", "portable"

@@ -15,18 +15,18 @@ import numpy as np
 
 from coterie.config.post_training import OnlineSpec
 from coterie.errors import JobError
-from coterie.llm.chat_endings import Endings
-from coterie.llm.chat_examples import IGNORED, Example
-from coterie.llm.chat_template import NO_TOOLS, QUESTION, ChatTemplate
-from coterie.llm.escaped_text import encode
+from coterie.llm.chat.chat_template import NO_TOOLS, QUESTION, ChatTemplate
+from coterie.llm.chat.escaped_text import encode
+from coterie.llm.chat.markers import Markers
 from coterie.llm.generation.request import Output, Request
 from coterie.llm.generation.text import TextStream
-from coterie.llm.markers import Markers
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.responses.chat_format import ChatFormat
 from coterie.llm.responses.events import Parsed, ToolCall
 from coterie.llm.responses.parser import ResponseParser
 from coterie.llm.responses.reader import ResponseReader
+from coterie.llm.training_data.chat_endings import Endings
+from coterie.llm.training_data.chat_examples import IGNORED, Example
 
 _RESULT = "CoterieResult"
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chat_forms import (
+from coterie.llm.chat.chat_template import check_text
+from coterie.llm.training_data.chat_forms import (
     CONVERSATIONS,
     PAIR_NAMES,
     PROMPTS,
@@ -18,11 +19,10 @@ from coterie.llm.chat_forms import (
     is_filled,
     parse_cell,
 )
-from coterie.llm.chat_marks import Marks
-from coterie.llm.chat_messages import fields_of, messages_in_cell
-from coterie.llm.chat_rendering import num_shared
-from coterie.llm.chat_template import check_text
-from coterie.llm.chats import Chat, parse_chat
+from coterie.llm.training_data.chat_marks import Marks
+from coterie.llm.training_data.chat_messages import fields_of, messages_in_cell
+from coterie.llm.training_data.chat_rendering import num_shared
+from coterie.llm.training_data.chats import Chat, parse_chat
 
 # In the form of ms-swift, the conversation ends with the chosen response.
 ONLY_REJECTED = ("rejected_response", "rejected_messages")

@@ -10,20 +10,20 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.data_file import DataFile
+from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import reading
 from coterie.data.progress import progress
-from coterie.data.sources import reading
-from coterie.llm.chat_endings import Endings
-from coterie.llm.chat_examples import IGNORED, Example
-from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate
-from coterie.llm.chat_tokens import TokenizedFile, size_of
-from coterie.llm.chats import Chat, note_fields, note_places
-from coterie.llm.choose_options import choose_options
-from coterie.llm.image_examples import ExampleTokens
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate
+from coterie.llm.chat.template_options import Options, check_options
 from coterie.llm.post_training.pair_forms import pair_headers, parse_pair
 from coterie.llm.post_training.records import RecordReader
-from coterie.llm.template_options import Options, check_options
-from coterie.llm.token_tree import shared_length
+from coterie.llm.training.token_tree import shared_length
+from coterie.llm.training_data.chat_endings import Endings
+from coterie.llm.training_data.chat_examples import IGNORED, Example
+from coterie.llm.training_data.chat_tokens import TokenizedFile, size_of
+from coterie.llm.training_data.chats import Chat, note_fields, note_places
+from coterie.llm.training_data.choose_options import choose_options
+from coterie.llm.training_data.image_examples import ExampleTokens
 
 Parsed = tuple[Chat, Chat, list[str]]
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coterie.config.chat_options import ChatOptions
 from coterie.errors import JobError
-from coterie.llm.chat_forms import (
+from coterie.llm.training_data.chat_forms import (
     CONVERSATIONS,
     PROMPTS,
     RESPONSES,
@@ -16,9 +16,9 @@ from coterie.llm.chat_forms import (
     is_filled,
     parse_cell,
 )
-from coterie.llm.chat_marks import Marks
-from coterie.llm.chat_messages import fields_of, messages_in_cell
-from coterie.llm.chats import Chat, parse_chat, parse_prompts
+from coterie.llm.training_data.chat_marks import Marks
+from coterie.llm.training_data.chat_messages import fields_of, messages_in_cell
+from coterie.llm.training_data.chats import Chat, parse_chat, parse_prompts
 
 PROBLEM = "problem"  # the prompt of MATH and of the data sets that are derived from it
 VERL_ANSWER = "reward_model.ground_truth"

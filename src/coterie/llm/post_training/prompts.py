@@ -10,17 +10,17 @@ from typing import Any
 
 from coterie.config.chat_options import ChatOptions
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.data_file import DataFile
+from coterie.data.files.data_file import DataFile
 from coterie.errors import JobError
-from coterie.llm.chat_template import PLAIN_TEMPLATE, ChatTemplate, Tools
-from coterie.llm.chats import Chat, note_fields, note_places
-from coterie.llm.escaped_text import encode
-from coterie.llm.markers import Markers
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, Tools
+from coterie.llm.chat.escaped_text import encode
+from coterie.llm.chat.markers import Markers
+from coterie.llm.chat.template_options import bind_options, check_options
 from coterie.llm.post_training.built_in_rewards import is_built_in
 from coterie.llm.post_training.prompt_forms import Question, parse_questions, prompt_headers
 from coterie.llm.post_training.records import RecordReader
 from coterie.llm.responses.chat_format import ChatFormat
-from coterie.llm.template_options import bind_options, check_options
+from coterie.llm.training_data.chats import Chat, note_fields, note_places
 
 TABLE_SUFFIXES = (".csv", ".tsv", ".xlsx")
 # Codes such as 007, and those too long for 64 bits, stay texts.

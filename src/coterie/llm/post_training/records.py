@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from coterie.config.language_model import LanguageModelSpec
-from coterie.data.data_file import DataFile
-from coterie.data.sources import DataSource, files_of, reading
+from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import DataSource, files_of, reading
 from coterie.errors import JobError
-from coterie.llm.chat_forms import field_name
-from coterie.llm.chat_marks import Marks
-from coterie.llm.chat_messages import fields_of
-from coterie.llm.chat_records import Forms, Records, read_records
-from coterie.llm.chat_tokens import naming_place
-from coterie.llm.chats import note_places
-from coterie.llm.validation_split import held_out_records
+from coterie.llm.training_data.chat_forms import field_name
+from coterie.llm.training_data.chat_marks import Marks
+from coterie.llm.training_data.chat_messages import fields_of
+from coterie.llm.training_data.chat_records import Forms, Records, read_records
+from coterie.llm.training_data.chat_tokens import naming_place
+from coterie.llm.training_data.chats import note_places
+from coterie.llm.training_data.validation_split import held_out_records
 
 Item = TypeVar("Item")
 

@@ -13,9 +13,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from coterie.llm.chat_examples import IGNORED, Example
-from coterie.llm.packing import count_labels, input_length
-from coterie.llm.token_tree import shared_length
+from coterie.llm.training.packing import count_labels, input_length
+from coterie.llm.training.token_tree import shared_length
+from coterie.llm.training_data.chat_examples import IGNORED, Example
 
 
 @dataclass(frozen=True)

@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from coterie.llm.chat_template import (
+from coterie.llm.chat.chat_template import (
     PLAIN_RESPONSE,
     QUESTION,
     ChatTemplate,
     Message,
     without_fields,
 )
+from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.markup import CallFormat
-from coterie.llm.tool_calls import PROBE_CALL, PROBE_TOOL
 
 COMMON_FORMATS = (
     CallFormat("python", "<|tool_call_start|>[", "", "]<|tool_call_end|>", ", "),

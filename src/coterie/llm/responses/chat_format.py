@@ -8,8 +8,7 @@ from dataclasses import replace
 from functools import cached_property, lru_cache
 from typing import Any
 
-from coterie.llm.chat_responses import reasoning_of
-from coterie.llm.chat_template import (
+from coterie.llm.chat.chat_template import (
     QUESTION,
     REASONED_RESPONSE,
     REASONING_FIELDS,
@@ -18,8 +17,9 @@ from coterie.llm.chat_template import (
     Tools,
     check_messages,
 )
+from coterie.llm.chat.markers import Markers
+from coterie.llm.chat.tool_calls import PROBE_CALL, PROBE_TOOL
 from coterie.llm.generation.request import Request
-from coterie.llm.markers import Markers
 from coterie.llm.responses.calls_in_text import assumed_format, with_calls_in_text
 from coterie.llm.responses.cursor import pieces
 from coterie.llm.responses.find_markup import find_markup, find_sections, lists_tools
@@ -30,7 +30,7 @@ from coterie.llm.responses.request_options import (
     find_controls,
     split_settings,
 )
-from coterie.llm.tool_calls import PROBE_CALL, PROBE_TOOL
+from coterie.llm.training_data.chat_responses import reasoning_of
 
 Options = Mapping[str, Any] | None
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeVar
 
-from coterie.llm.tool_calls import PROBE_CALL
+from coterie.llm.chat.tool_calls import PROBE_CALL
 
 T = TypeVar("T")
 Step = Generator[None, None, T]

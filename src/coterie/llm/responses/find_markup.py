@@ -9,10 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.llm.chat_endings import Endings
-from coterie.llm.chat_rendering import num_shared
-from coterie.llm.chat_responses import ServedTurns
-from coterie.llm.chat_template import (
+from coterie.llm.chat.chat_template import (
     ANSWER,
     PLAIN_RESPONSE,
     QUESTION,
@@ -21,12 +18,15 @@ from coterie.llm.chat_template import (
     ChatTemplate,
     Message,
 )
-from coterie.llm.chats import Chat
+from coterie.llm.chat.tool_calls import PROBE, PROBE_CALL, PROBE_TOOL
 from coterie.llm.responses.cursor import TAG
 from coterie.llm.responses.events import collect
 from coterie.llm.responses.markup import NAME, THINK, ArgumentTags, CallFormat, Markup, Thought
 from coterie.llm.responses.parser import ResponseParser
-from coterie.llm.tool_calls import PROBE, PROBE_CALL, PROBE_TOOL
+from coterie.llm.training_data.chat_endings import Endings
+from coterie.llm.training_data.chat_rendering import num_shared
+from coterie.llm.training_data.chat_responses import ServedTurns
+from coterie.llm.training_data.chats import Chat
 
 # Some templates never write a thought, although their models do.
 COMMON_THOUGHTS = (

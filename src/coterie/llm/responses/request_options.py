@@ -12,10 +12,10 @@ from pydantic import TypeAdapter, ValidationError
 
 from coterie.config.chat_options import OptionValue, TemplateOptions
 from coterie.errors import JobError
-from coterie.llm.chat_template import QUESTION, ChatTemplate
+from coterie.llm.chat.chat_template import QUESTION, ChatTemplate
+from coterie.llm.chat.template_options import check_options, switches
 from coterie.llm.generation.request import InvalidRequest
 from coterie.llm.responses.markup import Markup
-from coterie.llm.template_options import check_options, switches
 
 EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 EFFORT, KWARGS = "reasoning_effort", "chat_template_kwargs"

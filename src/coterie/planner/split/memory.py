@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from coterie.llm.step_memory import (
+from coterie.llm.training.step_memory import (
     GPU_SLICE_VALUES,
     SAFETY_FACTOR,
     WEIGHT_BYTES,

@@ -12,7 +12,7 @@ from itertools import chain
 import numpy as np
 
 from coterie.errors import JobError
-from coterie.llm.step_memory import choose_row_limits
+from coterie.llm.training.step_memory import choose_row_limits
 from coterie.model_split import (
     Generation,
     ModelSize,

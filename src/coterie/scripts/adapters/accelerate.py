@@ -24,7 +24,7 @@ from coterie.scripts.adapters.accelerate_training import (
 from coterie.scripts.adapters.patching import AdaptedScript, RealRanksNeeded
 from coterie.scripts.adapters.refusals import real_ranks_needed
 from coterie.scripts.adapters.unsupported import script_place
-from coterie.scripts.user_loop.schedules import PLATEAU_WARNING
+from coterie.scripts.user_loop.steps.schedules import PLATEAU_WARNING
 
 Original = Callable[..., Any]
 STEP_FILE = "coterie_step.json"  # in a checkpoint, for a restarted script that loads a later one

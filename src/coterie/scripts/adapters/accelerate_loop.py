@@ -28,11 +28,11 @@ from coterie.scripts.adapters.script_batches import Items, ScriptBatches
 from coterie.scripts.adapters.shared_ddp.call_sites import locate
 from coterie.scripts.adapters.step_gradient import Part
 from coterie.scripts.adapters.unsupported import script_frames, script_place
-from coterie.scripts.user_loop.changed_numbers import ChangedNumbers, unrestored_warning
 from coterie.scripts.user_loop.group_agent import GroupAgent
 from coterie.scripts.user_loop.proxies import gradient_versions
-from coterie.scripts.user_loop.schedules import find_schedulers
-from coterie.scripts.user_loop.script_variables import ScriptVariables
+from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
+from coterie.scripts.user_loop.state.script_variables import ScriptVariables
+from coterie.scripts.user_loop.steps.schedules import find_schedulers
 from coterie.tasks.datasets.samples import to_device
 
 REPEAT_WARNING = (

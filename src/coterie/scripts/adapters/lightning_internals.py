@@ -15,7 +15,7 @@ import torch
 from filelock import FileLock
 from torch import Tensor, nn
 
-from coterie.scripts.user_loop.open_step import restore_buffers
+from coterie.scripts.user_loop.steps.open_step import restore_buffers
 
 Collect = Callable[[Any], list[Any]]
 MAX_STATE_VALUES = 10_000  # of a torchmetrics state that agents combine

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from coterie.machine.torch_internals import write_count
-from coterie.scripts.user_loop.autograd_graph import is_scaling, walk
+from coterie.scripts.user_loop.losses.autograd_graph import is_scaling, walk
 
 
 class ModelLoss:

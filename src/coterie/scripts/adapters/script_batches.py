@@ -20,13 +20,13 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from coterie.scripts.adapters.refusals import real_ranks_needed
-from coterie.scripts.user_loop.prefetch import (
+from coterie.scripts.user_loop.batches.prefetch import (
     BatchFetcher,
     fetch_batch,
     pin_if_asked,
     unpack_samples,
 )
-from coterie.scripts.user_loop.worker_streams import uncollated
+from coterie.scripts.user_loop.batches.worker_streams import uncollated
 from coterie.tasks.datasets.passes import seeded_rng
 
 STREAM_EPOCH_STEPS = 1000  # that the run counts as an epoch if the dataset has no length

@@ -27,10 +27,10 @@ from coterie.scripts.adapters.script_batches import EpochOrder, Items, ScriptBat
 from coterie.scripts.adapters.step_gradient import Part, StepGradient
 from coterie.scripts.adapters.step_shares import RoundSteps, Share
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.loss_check import LossCheck
-from coterie.scripts.user_loop.micro_batches import NUM_FILLER
-from coterie.scripts.user_loop.script_calls import wrap_backward
-from coterie.scripts.user_loop.summed_loss import LoaderSizes
+from coterie.scripts.user_loop.losses.loss_check import LossCheck
+from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes
+from coterie.scripts.user_loop.steps.micro_batches import NUM_FILLER
+from coterie.scripts.user_loop.steps.script_calls import wrap_backward
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 
 T = TypeVar("T")

@@ -15,15 +15,15 @@ from torch import Tensor, nn
 
 from coterie.scripts.adapters.script_batches import Items
 from coterie.scripts.adapters.step_shares import Share
-from coterie.scripts.user_loop.autograd_graph import StandardLoss
-from coterie.scripts.user_loop.cut_trial import Combine
-from coterie.scripts.user_loop.gradient_edits import rescaling
-from coterie.scripts.user_loop.loss_check import UNEVEN, LossCheck
-from coterie.scripts.user_loop.summed_loss import (
+from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
+from coterie.scripts.user_loop.losses.cut_trial import Combine
+from coterie.scripts.user_loop.losses.loss_check import UNEVEN, LossCheck
+from coterie.scripts.user_loop.losses.summed_loss import (
     LoaderSizes,
     Reduction,
     SummedLosses,
 )
+from coterie.scripts.user_loop.steps.gradient_edits import rescaling
 from coterie.tasks.loss_weights import script_weight
 
 

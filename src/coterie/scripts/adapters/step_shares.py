@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 
 from coterie.leases import Lease
-from coterie.scripts.user_loop.micro_batches import whole_batches
+from coterie.scripts.user_loop.steps.micro_batches import whole_batches
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ from coterie.scripts.adapters.trainer_callbacks import (
     may_decide_alone,
 )
 from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.model_calls import leaving_no_trace
+from coterie.scripts.user_loop.losses.model_calls import leaving_no_trace
 from coterie.tasks.datasets.samples import to_device
 
 Original = Callable[..., Any]

@@ -40,7 +40,7 @@ from coterie.scripts.ranks.restore.catch_up import SkippingFailed
 from coterie.scripts.ranks.restore.follow import following_training
 from coterie.scripts.ranks.restore.origin import OwnCheckpointFailed
 from coterie.scripts.user_loop.main_module import become_script, run_main
-from coterie.scripts.user_loop.script_seeds import ScriptSeeds
+from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
 from coterie.scripts.write_watcher import WriteWatcher
 from coterie.tracebacks import describe_error
 from coterie.training.random_state import repeatable

@@ -19,7 +19,7 @@ from pydantic import TypeAdapter
 from coterie.errors import EXIT_FAILED
 from coterie.machine.devices import gpu_environment
 from coterie.scripts.ranks.contract import RankSetup
-from coterie.scripts.user_loop.script_output import OutputForwarder
+from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.transport.control.messages import ScriptOutput
 from coterie.transport.control.rank_messages import RankExit, RankSlot
 

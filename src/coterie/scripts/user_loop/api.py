@@ -27,16 +27,16 @@ from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import best_device, device_for
 from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_log import WARNING_PREFIX
-from coterie.scripts.user_loop.drawn_batches import DrawnSamples, drawn_loader
-from coterie.scripts.user_loop.gradient_accumulation import (
+from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples, drawn_loader
+from coterie.scripts.user_loop.losses.summed_loss import Reduction
+from coterie.scripts.user_loop.proxies import step_loader
+from coterie.scripts.user_loop.state.registered_state import RegisteredState
+from coterie.scripts.user_loop.steps.gradient_accumulation import (
     AccumulatingLoader,
     wrap_for_accumulation,
 )
-from coterie.scripts.user_loop.multi_optimizer import optimizers_of
-from coterie.scripts.user_loop.proxies import step_loader
-from coterie.scripts.user_loop.registered_state import RegisteredState
-from coterie.scripts.user_loop.script_calls import clip_norm
-from coterie.scripts.user_loop.summed_loss import Reduction
+from coterie.scripts.user_loop.steps.multi_optimizer import optimizers_of
+from coterie.scripts.user_loop.steps.script_calls import clip_norm
 from coterie.scripts.user_loop.tracked_script import SingleScores, TrackedScript, open_run
 from coterie.scripts.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.tasks.datasets.passes import Streamed

@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.profiling.tensors import tensors_in
-from coterie.scripts.user_loop.drawn_batches import DrawnSamples
+from coterie.scripts.user_loop.batches.drawn_batches import DrawnSamples
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
 from coterie.scripts.user_loop.loop import ScriptLoop
-from coterie.scripts.user_loop.multi_optimizer import Several
-from coterie.scripts.user_loop.prefetch import fetch_batch
 from coterie.scripts.user_loop.proxies import SteppedByScript
+from coterie.scripts.user_loop.steps.multi_optimizer import Several
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.tasks.datasets.samples import MapStyle, to_device
 from coterie.training.learner import LearnerSetup

@@ -29,25 +29,38 @@ from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_machine_error
 from coterie.runs.checkpoints.best_weights import BestScore
 from coterie.scripts.user_loop.api import ScriptAgent, T
-from coterie.scripts.user_loop.batch_order import BatchOrder
-from coterie.scripts.user_loop.data_fingerprint import take_fingerprint
+from coterie.scripts.user_loop.batches.batch_order import BatchOrder
+from coterie.scripts.user_loop.batches.data_fingerprint import take_fingerprint
+from coterie.scripts.user_loop.batches.prefetch import fetch_batch
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
 from coterie.scripts.user_loop.dry_run import setup_from_script
 from coterie.scripts.user_loop.loop import NO_STEP_ERROR, ScriptLoop
-from coterie.scripts.user_loop.loss_check import CheckSettings, LossCheck
-from coterie.scripts.user_loop.multi_optimizer import OtherOptimizers
-from coterie.scripts.user_loop.prefetch import fetch_batch
+from coterie.scripts.user_loop.losses.loss_check import CheckSettings, LossCheck
+from coterie.scripts.user_loop.losses.summed_loss import LoaderSizes, Reduction, SummedLosses
+from coterie.scripts.user_loop.output.script_files import ScriptStatus, guard_files
+from coterie.scripts.user_loop.output.script_output import OutputForwarder
 from coterie.scripts.user_loop.proxies import SteppedByScript, step_loader
-from coterie.scripts.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
-from coterie.scripts.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
-from coterie.scripts.user_loop.script_files import ScriptStatus, guard_files
-from coterie.scripts.user_loop.script_output import OutputForwarder
-from coterie.scripts.user_loop.script_seeds import ScriptSeeds
-from coterie.scripts.user_loop.script_state import LoopState, ScriptState
-from coterie.scripts.user_loop.shared_loader import SharedLoader
-from coterie.scripts.user_loop.step_collectives import StepCollectives
-from coterie.scripts.user_loop.summed_loss import LoaderSizes, Reduction, SummedLosses
+from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
+from coterie.scripts.user_loop.state.script_state import LoopState, ScriptState
+from coterie.scripts.user_loop.steps.multi_optimizer import OtherOptimizers
+from coterie.scripts.user_loop.steps.schedules import (
+    SchedulerProxy,
+    SharedScheduler,
+    SharedSchedules,
+)
+from coterie.scripts.user_loop.steps.script_calls import (
+    follow_script,
+    take_over_clipping,
+    wrap_backward,
+)
+from coterie.scripts.user_loop.steps.step_collectives import StepCollectives
+from coterie.scripts.user_loop.steps.whole_batch import (
+    BatchPart,
+    as_gathered,
+    gather,
+    share_batch_norm,
+)
 from coterie.scripts.user_loop.thread_handoff import EndRequest, LoopRequest, StepRequest
-from coterie.scripts.user_loop.whole_batch import BatchPart, as_gathered, gather, share_batch_norm
 from coterie.scripts.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.sync.parser import parse
 from coterie.tasks.datasets.passes import Streamed

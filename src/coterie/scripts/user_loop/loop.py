@@ -18,12 +18,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import NonFiniteError, TrainingError
-from coterie.scripts.user_loop.autograd_graph import StandardLoss
-from coterie.scripts.user_loop.batch_order import BatchOrder
-from coterie.scripts.user_loop.loss_check import LossCheck
-from coterie.scripts.user_loop.open_step import OpenStep, restore_buffers
-from coterie.scripts.user_loop.proxies import OptimizerProxy
-from coterie.scripts.user_loop.read_ahead import (
+from coterie.scripts.user_loop.batches.batch_order import BatchOrder
+from coterie.scripts.user_loop.batches.read_ahead import (
     LATE_STEP_WARNING,
     MERGED_WARNING,
     STALE_WARNING,
@@ -33,9 +29,13 @@ from coterie.scripts.user_loop.read_ahead import (
     UNMATCHED_ERROR,
     Pace,
 )
-from coterie.scripts.user_loop.script_calls import Clip, SeenLoss, clip_norm
-from coterie.scripts.user_loop.step_supply import Prefetch, StepSupply
-from coterie.scripts.user_loop.summed_loss import Reduction, SummedLosses
+from coterie.scripts.user_loop.batches.step_supply import Prefetch, StepSupply
+from coterie.scripts.user_loop.losses.autograd_graph import StandardLoss
+from coterie.scripts.user_loop.losses.loss_check import LossCheck
+from coterie.scripts.user_loop.losses.summed_loss import Reduction, SummedLosses
+from coterie.scripts.user_loop.proxies import OptimizerProxy
+from coterie.scripts.user_loop.steps.open_step import OpenStep, restore_buffers
+from coterie.scripts.user_loop.steps.script_calls import Clip, SeenLoss, clip_norm
 from coterie.scripts.user_loop.thread_handoff import (
     EpochRequest,
     StartWorker,

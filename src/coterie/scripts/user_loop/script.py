@@ -17,7 +17,7 @@ from coterie.machine.torch_device import is_machine_error
 from coterie.scripts.adapters.install import adapters_installed
 from coterie.scripts.user_loop.group_agent import GroupAgent, ScriptContext
 from coterie.scripts.user_loop.main_module import as_main, run_main
-from coterie.scripts.user_loop.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
+from coterie.scripts.user_loop.output.script_output import ENDED_LINE, RETURNED_LINE, ScriptPrints
 from coterie.tasks.building.references import remedy_for
 from coterie.tasks.sharing.loading import is_remote_agent
 from coterie.tracebacks import describe_error

@@ -25,8 +25,8 @@ from coterie.runs.log import events
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.tracker_processes import TrackerProcesses
-from coterie.scripts.user_loop.multi_optimizer import optimizers_of
-from coterie.scripts.user_loop.script_calls import SeenLoss, follow_script
+from coterie.scripts.user_loop.steps.multi_optimizer import optimizers_of
+from coterie.scripts.user_loop.steps.script_calls import SeenLoss, follow_script
 from coterie.scripts.user_loop.wrappers import PreparedObjects
 from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.serialization import tensor_parts

@@ -19,18 +19,18 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sequent
 
 from coterie.errors import JobError
 from coterie.machine.torch_internals import uncompiled
+from coterie.scripts.user_loop.batches.worker_streams import WorkerStream
 from coterie.scripts.user_loop.loop import ScriptLoop, SharedOptimizer
-from coterie.scripts.user_loop.multi_optimizer import (
+from coterie.scripts.user_loop.losses.summed_loss import Reduction
+from coterie.scripts.user_loop.proxies import LoaderProxy
+from coterie.scripts.user_loop.steps.multi_optimizer import (
     JointStep,
     Several,
     SharedOptimizerPart,
     optimizers_of,
 )
-from coterie.scripts.user_loop.proxies import LoaderProxy
-from coterie.scripts.user_loop.schedules import find_schedulers
-from coterie.scripts.user_loop.summed_loss import Reduction
-from coterie.scripts.user_loop.turns import Models, SumOverAgents, Turns
-from coterie.scripts.user_loop.worker_streams import WorkerStream
+from coterie.scripts.user_loop.steps.schedules import find_schedulers
+from coterie.scripts.user_loop.steps.turns import Models, SumOverAgents, Turns
 from coterie.tasks.datasets.passes import Streamed, as_map_style
 from coterie.tasks.datasets.samples import MapStyle, to_device
 

@@ -24,7 +24,6 @@ from coterie.data.pretrained.model_files import (
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import JobError
-from coterie.llm.description import encoders_of
 from coterie.llm.export.adapter import (
     check_mergeable,
     is_plain_lora,
@@ -51,11 +50,12 @@ from coterie.llm.export.folder import (
 )
 from coterie.llm.export.merge import NO_ADAPTER, merge_adapter
 from coterie.llm.export.streaming import Changes, ModelWriter, ReadRows, rows_of
-from coterie.llm.lora_targets import with_adapter
-from coterie.llm.model import quantized_bits
-from coterie.llm.quantized import check_readable, quantization_of
-from coterie.llm.skeleton import weightless_model
-from coterie.llm.stored_layout import check_stored
+from coterie.llm.models.description import encoders_of
+from coterie.llm.models.model import quantized_bits
+from coterie.llm.models.skeleton import weightless_model
+from coterie.llm.models.stored_layout import check_stored
+from coterie.llm.quantization.quantized import check_readable, quantization_of
+from coterie.llm.training.lora_targets import with_adapter
 from coterie.machine.torch_device import fork_random_state
 from coterie.serving.loading.language_run import (
     check_trained,

@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from coterie import __version__
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.client_apis import LANGUAGE_ROUTES
 from coterie.serving.http.open_inference import InferRequest
 from coterie.serving.http.openai_api.embeddings import embedding_model

@@ -17,7 +17,7 @@ from pydantic import Field, TypeAdapter, ValidationError, with_config
 from typing_extensions import TypedDict
 
 from coterie.config.validation import quoted_value
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (

@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 
 from coterie.config.column_spec import ColumnSpec
-from coterie.data.table_encoding import request_table, unfamiliar_values
+from coterie.data.features.table_encoding import request_table, unfamiliar_values
 from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.outputs.class_predictions import describe_outputs
 

@@ -17,7 +17,7 @@ from pydantic import ConfigDict, ValidationError
 from pydantic_core import from_json
 
 from coterie.config.validation import quoted_value
-from coterie.data.arrays import DATATYPES
+from coterie.data.samples.arrays import DATATYPES
 from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 

@@ -16,8 +16,8 @@ import numpy as np
 import orjson
 
 from coterie.config.validation import quoted_value
-from coterie.data.arrays import TensorSpec
-from coterie.data.sample_files import FileReader
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.sample_files import FileReader
 from coterie.errors import JobError
 from coterie.serving.http.open_inference import check_shape, refuse_generation_options
 from coterie.serving.http.response import Refusal

@@ -9,7 +9,7 @@ from email.parser import HeaderParser
 
 import orjson
 
-from coterie.data.arrays import as_objects
+from coterie.data.samples.arrays import as_objects
 from coterie.serving.http.response import Refusal
 from coterie.serving.models.model import Arrays, ServedModel
 from coterie.serving.outputs.class_predictions import describe_outputs

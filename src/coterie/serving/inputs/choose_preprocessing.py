@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
-from coterie.data.arrays import TensorSpec
-from coterie.data.images import ImageTransform, convert_image, decode_image
-from coterie.data.text_tokens import pretrained_tokenizer
+from coterie.data.features.text_tokens import pretrained_tokenizer
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.images import ImageTransform, convert_image, decode_image
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_modules import accepts
 from coterie.runs.log.event_log import WARNING_PREFIX

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from coterie.data.csv_table import find_columns
-from coterie.data.data_file import DataFile
-from coterie.data.records import read_all_columns
-from coterie.data.sample_files import RECORD_FILES, Samples, reading, warn
-from coterie.data.sources import Data, files_of
+from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import Data, files_of
+from coterie.data.samples.sample_files import RECORD_FILES, Samples, reading, warn
+from coterie.data.tables.csv_table import find_columns
+from coterie.data.tables.records import read_all_columns
 from coterie.errors import JobError
 from coterie.runs.log.event_text import join_some
 from coterie.serving.inputs.input_forms import read_files, reader_for

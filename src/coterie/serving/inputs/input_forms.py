@@ -11,9 +11,9 @@ from typing import TypeVar
 
 import numpy as np
 
-from coterie.data.arrays import TensorSpec
-from coterie.data.data_file import DataFile
-from coterie.data.sample_files import FileReader, Samples, expand_folder
+from coterie.data.files.data_file import DataFile
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
 from coterie.serving.models.model import ServedModel, is_language_model
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from coterie.data.arrays import OutputKind, TensorSpec
+from coterie.data.samples.arrays import OutputKind, TensorSpec
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_modules import device_of
 from coterie.runs.signature import InputTensor, Signature

@@ -13,9 +13,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from coterie.config.column_spec import ColumnSpec
-from coterie.data.arrays import TensorSpec
-from coterie.data.images import decode_image
-from coterie.data.table_encoding import (
+from coterie.data.features.table_encoding import (
     RECORD_INPUT,
     as_record,
     encode,
@@ -23,7 +21,9 @@ from coterie.data.table_encoding import (
     request_table,
     request_values,
 )
-from coterie.data.text_tokens import Tokenize
+from coterie.data.features.text_tokens import Tokenize
+from coterie.data.samples.arrays import TensorSpec
+from coterie.data.samples.images import decode_image
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.models.model import Arrays

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from coterie.config.job import Job
-from coterie.data.datasets import is_raw
+from coterie.data.samples.datasets import is_raw
 from coterie.errors import UserCodeError, quoted
 from coterie.tasks.base import NamedTask
 from coterie.tasks.building.kinds import from_spec

@@ -13,8 +13,8 @@ from coterie.data.pretrained.base_model import check_unchanged
 from coterie.data.pretrained.loading import load_config
 from coterie.data.pretrained.model_files import download
 from coterie.errors import JobError
-from coterie.llm.description import model_class
-from coterie.llm.model import MIN_END_BITS
+from coterie.llm.models.description import model_class
+from coterie.llm.models.model import MIN_END_BITS
 from coterie.serving.loading.language_run import locate_base, spec_and_root
 from coterie.serving.loading.pretrained import adapter_version
 from coterie.serving.loading.source import Source

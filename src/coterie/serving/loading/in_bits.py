@@ -13,8 +13,8 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.adapter_folder import base_folder, changes_base_weights
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
-from coterie.llm.skeleton import empty_model
-from coterie.llm.weight_reader import WeightFormat, load_frozen
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.models.weight_reader import WeightFormat, load_frozen
 from coterie.serving.loading.language_run import check_trained, spec_and_root
 from coterie.serving.loading.pretrained import adapter_version, is_causal_source
 from coterie.serving.loading.source import Source

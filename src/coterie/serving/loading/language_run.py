@@ -12,9 +12,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.base_model import locate
 from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import CheckpointError
-from coterie.llm.chat_template import PLAIN_TEMPLATE
-from coterie.llm.frozen import rounded
-from coterie.llm.model import (
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
+from coterie.llm.chat.template_options import Options, bind_options
+from coterie.llm.models.model import (
     adapter_weights,
     load_base,
     load_base_tokenizer,
@@ -22,9 +22,9 @@ from coterie.llm.model import (
     quantized_bits,
     with_adapter,
 )
-from coterie.llm.quantized_files import packed_weights
-from coterie.llm.stored_layout import stored_quantization
-from coterie.llm.template_options import Options, bind_options
+from coterie.llm.models.stored_layout import stored_quantization
+from coterie.llm.quantization.frozen import rounded
+from coterie.llm.quantization.quantized_files import packed_weights
 from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature

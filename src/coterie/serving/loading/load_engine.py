@@ -12,9 +12,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.pretrained.chat_settings import add_processor_template
 from coterie.errors import JobError
+from coterie.llm.chat.image_inputs import vision_of
+from coterie.llm.chat.template_options import Options, bind_options, check_options
 from coterie.llm.generation.engine import Engine, EngineOptions
-from coterie.llm.image_inputs import vision_of
-from coterie.llm.template_options import Options, bind_options, check_options
 from coterie.machine.torch_modules import base_model
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER

@@ -17,7 +17,7 @@ from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.runs.checkpoints.stored_weights import BEST
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER

@@ -16,11 +16,11 @@ from coterie.data.pretrained.model_files import ADAPTER_FILE, weight_files
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.whole_model import load_model
 from coterie.errors import JobError
-from coterie.llm.description import AUTO_CLASSES, TEXT_CLASS, model_class
-from coterie.llm.quantized import is_from_gguf, quantization_of
-from coterie.llm.quantized_model import can_load_compactly, load_quantized
-from coterie.llm.skeleton import empty_model
-from coterie.llm.weight_reader import WeightFormat, load_frozen
+from coterie.llm.models.description import AUTO_CLASSES, TEXT_CLASS, model_class
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.models.weight_reader import WeightFormat, load_frozen
+from coterie.llm.quantization.quantized import is_from_gguf, quantization_of
+from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
 from coterie.machine.precision import dtype_name, pretrained_dtype
 from coterie.serving.loading.source import Source
 from coterie.serving.models.sentence_embeddings import MODULES_FILE, has_pooling

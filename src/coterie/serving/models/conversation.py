@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import JobError
+from coterie.llm.chat.image_parts import data_url, read_image
 from coterie.llm.generation.request import Request, Sampling
-from coterie.llm.image_parts import data_url, read_image
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.model import ServedModel
 

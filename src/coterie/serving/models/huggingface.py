@@ -12,9 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from coterie.data.arrays import TensorSpec
 from coterie.data.pretrained import loading
 from coterie.data.pretrained.base_model import find_folder
+from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.machine.torch_modules import accepts, base_model, device_of
 from coterie.runs.signature import InputTensor, Signature

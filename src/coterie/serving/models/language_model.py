@@ -14,10 +14,10 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.config.chat_options import Vision
-from coterie.data.arrays import TensorSpec
+from coterie.data.samples.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.llm.chat_prompt import chat_request
-from coterie.llm.chat_template import PLAIN_TEMPLATE
+from coterie.llm.chat.chat_prompt import chat_request
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE
 from coterie.llm.constraints.constrain import constrained
 from coterie.llm.constraints.rules import OutputRules
 from coterie.llm.generation.adapters import selecting

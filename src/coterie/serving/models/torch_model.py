@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from coterie.data.arrays import DATATYPES, OutputKind, TensorSpec
+from coterie.data.samples.arrays import DATATYPES, OutputKind, TensorSpec
 from coterie.errors import JobError
 from coterie.machine.device_failure import checking_ids
 from coterie.machine.torch_modules import device_of

@@ -8,18 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.chat_options import ChatOptions
-from coterie.data.data_file import DataFile
-from coterie.data.images import IMAGES
-from coterie.data.sample_files import warn
-from coterie.data.sources import DataSource, reading
+from coterie.data.files.data_file import DataFile
+from coterie.data.files.sources import DataSource, reading
+from coterie.data.samples.images import IMAGES
+from coterie.data.samples.sample_files import warn
 from coterie.errors import JobError
-from coterie.llm.chat_forms import CONVERSATIONS, PROMPTS, are_messages, field_name
-from coterie.llm.chat_records import Records, read_records
-from coterie.llm.chat_tokens import naming_place
-from coterie.llm.chats import Chat, header_forms, note_fields, parse_prompts
+from coterie.llm.chat.image_parts import images_of
 from coterie.llm.generation.request import Request
-from coterie.llm.image_parts import images_of
-from coterie.llm.image_records import IMAGE_FIELDS, NO_PROMPT, lists_images
+from coterie.llm.training_data.chat_forms import CONVERSATIONS, PROMPTS, are_messages, field_name
+from coterie.llm.training_data.chat_records import Records, read_records
+from coterie.llm.training_data.chat_tokens import naming_place
+from coterie.llm.training_data.chats import Chat, header_forms, note_fields, parse_prompts
+from coterie.llm.training_data.image_records import IMAGE_FIELDS, NO_PROMPT, lists_images
 from coterie.serving.models.language_model import LanguageModel
 from coterie.serving.models.torch_model import OUTPUT
 from coterie.serving.outputs.class_predictions import Prediction

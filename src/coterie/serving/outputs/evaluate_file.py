@@ -21,18 +21,18 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.config.use_spec import UseSpec
-from coterie.data.arrays import as_objects
-from coterie.data.column_cells import is_blank, lacks_label
-from coterie.data.csv_table import CsvTable
-from coterie.data.datasets import class_number
-from coterie.data.image_folder import class_numbers, list_labelled
+from coterie.data.features.column_cells import is_blank, lacks_label
+from coterie.data.files.sources import DataSource, files_of
 from coterie.data.pretrained.chat_settings import listed_ids
-from coterie.data.sample_files import reading, warn
-from coterie.data.sources import DataSource, files_of
+from coterie.data.samples.arrays import as_objects
+from coterie.data.samples.datasets import class_number
+from coterie.data.samples.image_folder import class_numbers, list_labelled
+from coterie.data.samples.sample_files import reading, warn
+from coterie.data.tables.csv_table import CsvTable
 from coterie.errors import JobError
-from coterie.llm.chat_examples import tokenize_file
-from coterie.llm.loss import mean_loss
-from coterie.llm.packing import count_labels
+from coterie.llm.training.loss import mean_loss
+from coterie.llm.training.packing import count_labels
+from coterie.llm.training_data.chat_examples import tokenize_file
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import device_of
 from coterie.runs.log.event_text import join_some

@@ -20,12 +20,12 @@ from torch import Tensor
 from coterie.config.fields import CallableRef
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
-from coterie.data.sources import Data
+from coterie.data.files.sources import Data
 from coterie.errors import JobError, quoted
-from coterie.llm.chat_examples import image_files
+from coterie.llm.chat.image_inputs import process_images
 from coterie.llm.generation.request import Request
 from coterie.llm.generation.text import as_outputs
-from coterie.llm.image_inputs import process_images
+from coterie.llm.training_data.chat_examples import image_files
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.inputs.extra_column import read_with_column

@@ -18,12 +18,12 @@ from coterie.config.support import unsupported
 from coterie.data.pretrained.loading import load_generation_config
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
-from coterie.llm.chat_template import Message, Tools, check_messages
+from coterie.llm.chat.chat_template import Message, Tools, check_messages
+from coterie.llm.chat.image_parts import images_of
 from coterie.llm.generation.base_engine import end_tokens, model_context_tokens
 from coterie.llm.generation.request import Limits, Request
-from coterie.llm.image_parts import images_of
-from coterie.llm.quantized import check_bits, check_readable, quantization_of
-from coterie.llm.skeleton import empty_model
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.quantization.quantized import check_bits, check_readable, quantization_of
 from coterie.runs.signature import Signature
 from coterie.serving.loading.load import TrainedModel
 from coterie.serving.loading.load_engine import find_tokenizer

@@ -15,9 +15,9 @@ from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import CheckpointError, JobError
 from coterie.llm.generation.cache_layout import CacheLayout
-from coterie.llm.size import model_size
-from coterie.llm.skeleton import empty_model
-from coterie.llm.stored_layout import check_stored
+from coterie.llm.models.size import model_size
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.models.stored_layout import check_stored
 from coterie.machine.devices import visible_gpus
 from coterie.model_split import Generation, ModelSize, PlannedStage
 from coterie.planner.split.memory import PROCESS_BYTES, fits_whole

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coterie.data.pretrained.weights import ModelSource
 from coterie.data.pretrained.weights_files import TensorFiles
-from coterie.llm.skeleton import new_model
+from coterie.llm.models.skeleton import new_model
 from coterie.shards.check import TINY, check_architecture, refusing_failures, tiny_shards
 from coterie.shards.traits import traits_of
 from coterie.stages.generation.shard_runner import choose_shard_runner

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from coterie.data.pretrained.weights_files import TensorFiles
 from coterie.errors import JobError
-from coterie.llm.description import text_model
 from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.choose_runner import (
     NEW_TOKENS,
@@ -36,6 +35,7 @@ from coterie.llm.generation.linear import (
 from coterie.llm.generation.runner import example_pass, positions_of
 from coterie.llm.generation.scheduler import Chunk
 from coterie.llm.generation.standard_attention import Attention
+from coterie.llm.models.description import text_model
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.precision import FLOAT16_REMEDY
 from coterie.machine.torch_modules import base_model

@@ -23,8 +23,8 @@ from coterie.llm.generation.base_engine import model_context_tokens
 from coterie.llm.generation.request import GenerationError, Sampled
 from coterie.llm.generation.runner import Runner
 from coterie.llm.generation.scheduler import Batch, logit_rows
-from coterie.llm.gpu_kernels import use_gpu_kernels
-from coterie.llm.weight_reader import generation_dtype
+from coterie.llm.models.weight_reader import generation_dtype
+from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
 from coterie.machine.host_copies import to_device
 from coterie.machine.mapped_files import release_mapped_pages
 from coterie.machine.memory_limit import release_freed_memory, releasing_above

@@ -16,7 +16,7 @@ from coterie.errors import Aborted, CoterieError
 from coterie.llm.generation.engine import Engine, EngineOptions
 from coterie.llm.generation.linear import FastLinear
 from coterie.llm.generation.request import Output, Request, Sampling
-from coterie.llm.model import adapter_weights
+from coterie.llm.models.model import adapter_weights
 from coterie.machine.memory_limit import release_freed_memory
 from coterie.machine.precision import tuned_dtype
 from coterie.machine.torch_device import empty_cache

@@ -13,11 +13,11 @@ import torch
 from coterie.config.post_training import REWARD, DistillationSpec, GrpoSpec
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import TrainingError
-from coterie.llm.chat_examples import Example
 from coterie.llm.objectives.grpo import advantages
-from coterie.llm.packing import count_labels
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.samples import Sample
+from coterie.llm.training.packing import count_labels
+from coterie.llm.training_data.chat_examples import Example
 from coterie.stages.post_training.online_feed import Groups, Judged, OnlineFeed
 from coterie.stages.post_training.online_task import OnlineTask
 from coterie.stages.post_training.task import score_samples

@@ -17,10 +17,10 @@ from functools import partial
 from typing import Any
 
 from coterie.config.post_training import CUT_OFF
+from coterie.llm.models.seeds import named_seed
 from coterie.llm.post_training.episodes import Episode
 from coterie.llm.post_training.prompts import Prompt
 from coterie.llm.post_training.samples import Sample
-from coterie.llm.seeds import named_seed
 from coterie.runs.log import events
 from coterie.stages.concurrency import Result, cancel
 from coterie.stages.pool import RemoteAgent

@@ -8,9 +8,9 @@ import weakref
 from dataclasses import replace
 
 from coterie.config.job import Job
+from coterie.llm.models.size import model_size
 from coterie.llm.post_training.episodes import Dialogue
 from coterie.llm.post_training.user_process import UserProcess
-from coterie.llm.size import model_size
 from coterie.model_split import Training
 from coterie.planner.split.roles import OnlineWork
 from coterie.stages.post_training.task import ObjectiveTask

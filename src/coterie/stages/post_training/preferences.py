@@ -14,9 +14,9 @@ from torch import Tensor
 from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS
 from coterie.llm.objectives.dpo import margins
-from coterie.llm.packing import count_labels
 from coterie.llm.post_training.pairs import Pair
 from coterie.llm.post_training.samples import Row, Sample
+from coterie.llm.training.packing import count_labels
 from coterie.model_split import Training
 from coterie.runs.log import events
 from coterie.stages.post_training.task import ObjectiveTask, score_samples

@@ -11,10 +11,10 @@ from torch import Tensor
 
 from coterie.config.job import Job
 from coterie.data.pretrained.weights import ModelSource, open_weights
-from coterie.llm.gpu_kernels import use_gpu_kernels
 from coterie.llm.kernels.packed_matrix import pack_matrices
+from coterie.llm.models.weight_reader import generation_dtype
 from coterie.llm.post_training.samples import Row, Sample, pack_samples
-from coterie.llm.weight_reader import generation_dtype
+from coterie.llm.quantization.gpu_kernels import use_gpu_kernels
 from coterie.model_split import Shard
 from coterie.shards.causal_lm import ShardOptions, build_shard
 from coterie.shards.objective import ObjectiveShard

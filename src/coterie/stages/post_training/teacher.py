@@ -14,9 +14,9 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data.pretrained.loading import load_tokenizer
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError, TrainingError
-from coterie.llm.model import load_base_tokenizer
+from coterie.llm.models.model import load_base_tokenizer
 from coterie.llm.post_training.samples import Sample
-from coterie.llm.quantized import check_bits, check_readable, quantization_of
+from coterie.llm.quantization.quantized import check_bits, check_readable, quantization_of
 from coterie.model_split import ModelSize, PlannedStage
 from coterie.planner.split.roles import TEACHER_TOKENS
 from coterie.shards.causal_lm import stored_names

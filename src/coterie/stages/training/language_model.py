@@ -18,11 +18,11 @@ from coterie.config.support import unsupported
 from coterie.config.task_specs import TEST_LOSS
 from coterie.data.pretrained.weights import ModelSource, open_weights
 from coterie.errors import JobError
-from coterie.llm.chat_examples import Example
-from coterie.llm.packing import count_labels, input_length, pack
-from coterie.llm.size import trained_layout
-from coterie.llm.skeleton import empty_model
-from coterie.llm.stored_layout import stored_groups
+from coterie.llm.models.size import trained_layout
+from coterie.llm.models.skeleton import empty_model
+from coterie.llm.models.stored_layout import stored_groups
+from coterie.llm.training.packing import count_labels, input_length, pack
+from coterie.llm.training_data.chat_examples import Example
 from coterie.machine.precision import training_dtype
 from coterie.model_split import Shard, Training
 from coterie.shards.causal_lm import CausalShard, ShardOptions, build_shard, stored_names

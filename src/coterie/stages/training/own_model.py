@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from coterie.config.job import Job
 from coterie.config.task_specs import TaskSpec
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
-from coterie.llm.seeds import private_random_state
+from coterie.llm.models.seeds import private_random_state
 from coterie.model_split import Shard, Training
 from coterie.shards.own_model import ModelOnDisk, OwnShard
 from coterie.shards.own_model_check import CheckedModel, check_own_model

@@ -14,18 +14,18 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.column_spec import is_compact
 from coterie.config.table_spec import TableSpec
-from coterie.data.csv_table import CsvTable
-from coterie.data.records import read_records
-from coterie.data.sample_files import reading, warn
-from coterie.data.sources import Data, DataSource
-from coterie.data.table_encoding import (
+from coterie.data.features.table_encoding import (
     encode_labelled,
     known_values,
     labelled_rows,
     unknown_categories,
 )
-from coterie.data.table_split import LabelledRows, Split
-from coterie.data.text_tokens import pretrained_tokenizer
+from coterie.data.features.table_split import LabelledRows, Split
+from coterie.data.features.text_tokens import pretrained_tokenizer
+from coterie.data.files.sources import Data, DataSource
+from coterie.data.samples.sample_files import reading, warn
+from coterie.data.tables.csv_table import CsvTable
+from coterie.data.tables.records import read_records
 from coterie.errors import JobError
 from coterie.runs.log.shown_metrics import TRIVIAL_ACCURACY, TRIVIAL_RMSE
 from coterie.tasks.building.references import instantiate

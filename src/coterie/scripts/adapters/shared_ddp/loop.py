@@ -22,7 +22,9 @@ from coterie.scripts.adapters.shared_ddp.metrics import RankMetrics, script_stac
 from coterie.scripts.adapters.shared_ddp.numbering import BatchNumbering
 from coterie.scripts.adapters.shared_ddp.optimizers import ScriptOptimizers, twin_of
 from coterie.scripts.adapters.unsupported import script_frames, script_place
-from coterie.scripts.user_loop.autograd_graph import (
+from coterie.scripts.user_loop.batches.shared_loader import SharedLoader
+from coterie.scripts.user_loop.group_agent import GroupAgent
+from coterie.scripts.user_loop.losses.autograd_graph import (
     MEAN_REDUCTION,
     Node,
     children,
@@ -31,9 +33,7 @@ from coterie.scripts.user_loop.autograd_graph import (
     kind,
     walk,
 )
-from coterie.scripts.user_loop.group_agent import GroupAgent
-from coterie.scripts.user_loop.shared_loader import SharedLoader
-from coterie.scripts.user_loop.summed_loss import (
+from coterie.scripts.user_loop.losses.summed_loss import (
     LoaderSizes,
     SummedLosses,
     depends_on_samples,

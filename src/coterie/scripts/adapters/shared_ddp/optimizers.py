@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 from coterie.machine.torch_internals import NeedsUnscaledGradients
-from coterie.scripts.user_loop.schedules import find_schedulers
+from coterie.scripts.user_loop.steps.schedules import find_schedulers
 
 REPLACED_ERROR = (
     "The script replaces its optimizer with one that has another class, other parameters or a new "

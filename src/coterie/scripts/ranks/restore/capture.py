@@ -32,7 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from coterie.errors import CheckpointError
 from coterie.scripts.ranks.restore.generators import GENERATOR_TYPES, read_generator
-from coterie.scripts.user_loop.script_variables import is_own_module
+from coterie.scripts.user_loop.state.script_variables import is_own_module
 from coterie.training.serialization import bytes_of
 
 SEPARATOR = "\x1f"  # within a path

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from types import CellType, FrameType, GeneratorType
 from typing import Any
 
-from coterie.scripts.user_loop.script_variables import for_loops, is_own_frame
+from coterie.scripts.user_loop.state.script_variables import for_loops, is_own_frame
 
 MAX_WRAPPERS = 20
 _COLLECTING = ("LIST_APPEND", "MAP_ADD", "SET_ADD")

@@ -26,7 +26,7 @@ from coterie.machine.torch_internals import never_compiled, uncompiled
 from coterie.scripts.ranks.restore.capture import digest_of, is_dense
 from coterie.scripts.ranks.restore.loops import count_generators
 from coterie.scripts.ranks.restore.position import LoaderPass, Position
-from coterie.scripts.user_loop.script_variables import is_own_frame
+from coterie.scripts.user_loop.state.script_variables import is_own_frame
 
 MAX_LOSSES = 1024  # in one step
 

@@ -22,7 +22,7 @@ import safetensors.torch
 import torch
 
 from coterie.scripts.ranks.restore.observe import patched
-from coterie.scripts.user_loop.script_variables import is_own_frame
+from coterie.scripts.user_loop.state.script_variables import is_own_frame
 
 _open, _remove = io.open, os.remove
 

@@ -12,7 +12,11 @@ from coterie.scripts.ranks.restore.capture import SEPARATOR, TRAINED, Capture, S
 from coterie.scripts.ranks.restore.generators import global_generators
 from coterie.scripts.ranks.restore.loops import next_targets
 from coterie.scripts.ranks.restore.observe import Training
-from coterie.scripts.user_loop.script_variables import ScriptVariables, Variable, is_own_module
+from coterie.scripts.user_loop.state.script_variables import (
+    ScriptVariables,
+    Variable,
+    is_own_module,
+)
 
 GENERATORS = "<generators>"
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from coterie.errors import JobError
+from coterie.llm.chat.image_parts import is_image_part
 from coterie.llm.generation.request import (
     ContextExceeded,
     FinishReason,
@@ -17,7 +18,6 @@ from coterie.llm.generation.request import (
     Output,
     Request,
 )
-from coterie.llm.image_parts import is_image_part
 from coterie.llm.responses.events import CallEnd, Event, Reasoning, Text
 from coterie.serving.http.generation.chat import Chat, Decoding, warn_once
 from coterie.serving.http.generation.history import render_history

@@ -9,9 +9,9 @@ from itertools import groupby, takewhile
 from typing import Any
 
 from coterie.errors import JobError
-from coterie.llm.chat_template import check_messages
+from coterie.llm.chat.chat_template import check_messages
+from coterie.llm.chat.image_parts import images_of
 from coterie.llm.generation.request import Request
-from coterie.llm.image_parts import images_of
 from coterie.serving.http.generation.chat import warn_once
 from coterie.serving.http.parameters import Json
 

@@ -1,0 +1,1 @@
+"""Infers the types of a table's columns, splits its rows, and encodes them for a model."""

@@ -1,0 +1,170 @@
+"""Recognises and reads the dates and times in a column."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.config.column_spec import ColumnSpec
+from coterie.data.features.column_cells import MAX_WRONG_SHARE, is_blank, locate, sample_cells
+from coterie.data.features.dates import (
+    FIRST_SHORT_YEAR,
+    as_years,
+    parse_date,
+    parse_time,
+    utc_offset_h,
+)
+from coterie.data.tables.arrow_cells import iso_seconds
+from coterie.data.tables.column import Column
+from coterie.data.tables.csv_table import CsvTable
+from coterie.errors import JobError
+
+EXAMPLES = {"dmy": "31/01/2024", "mdy": "01/31/2024", "ymd": "24/01/31"}
+ORDER_NAMES = {"dmy": "day first", "mdy": "month first", "ymd": "year first"}
+REMEDY = "Correct the value, or leave it empty."
+ORDER_REMEDY = "If the year comes last, the job's column needs `order: dmy` or `order: mdy`."
+FAR_YEAR = 2050  # Earlier years may well be due dates, and not dates of birth.
+NUM_QUICK_CELLS = 30
+_PLAIN_NUMBER = re.compile(r"-?\d{1,7}([.,]\d+)?")
+
+
+def read_dates(
+    table: CsvTable,
+    name: str,
+    order: str | None = None,
+    is_utc: bool = False,
+    first_year: int | None = None,
+) -> NDArray[np.float64]:
+    """Return seconds since 1970 with NaN for missing values, or raise JobError for a wrong cell."""
+    if (seconds := iso_seconds(table.cells(name))) is not None:
+        return seconds
+    wanted = f"a date such as {f'{EXAMPLES[order]} or ' if order else ''}2024-01-31"
+    remedy = REMEDY if order else f"{REMEDY} {ORDER_REMEDY}"
+    return _read(table, name, lambda c: parse_date(c, order, is_utc, first_year), wanted, remedy)
+
+
+def fit_century(
+    table: CsvTable, name: str, order: str | None, is_utc: bool = False
+) -> tuple[NDArray[np.float64], int | None]:
+    """Return the seconds, and a first year if the default would separate years such as 68 and 69.
+
+    The century then starts in the middle of the longest gap between the years.
+    """
+    seconds = read_dates(table, name, order, is_utc)
+    years = np.unique(np.floor(as_years(seconds[~np.isnan(seconds)])))
+    years = years[(years >= FIRST_SHORT_YEAR - 1) & (years <= FIRST_SHORT_YEAR + 100)]
+    gaps = np.diff(years)
+    if not len(gaps) or gaps.max() <= years[0] + 100 - years[-1] or years[-1] < FAR_YEAR:
+        return seconds, None
+    first_year = int(years[gaps.argmax()] + gaps.max() // 2) + 1 - 100
+    shifted = read_dates(table, name, order, is_utc, first_year)
+    return shifted, None if np.array_equal(seconds, shifted, equal_nan=True) else first_year
+
+
+def fit_offsets(cells: Column) -> list[float]:
+    """Return the offsets from UTC that a column's times have."""
+    if all(utc_offset_h(cell) is None for cell in sample_cells(cells)):
+        return []
+    return sorted({found for found in map(utc_offset_h, cells.distinct[0]) if found is not None})
+
+
+def note_other_times(table: CsvTable, column: ColumnSpec) -> Iterator[str]:
+    """Warn about a time zone that the training data lacked, and about dates that lack a time."""
+    name, cells = column.name, table.cells(column.name)
+    if iso_seconds(cells) is None:
+        known = {None, *(column.utc_offsets_h or ())}
+        if len(rows := np.flatnonzero(cells.map(lambda c: utc_offset_h(c) not in known, bool))):
+            yield (
+                f"The column {name} has {locate(table, name, rows[0])}, in a time zone that the "
+                "training data did not name. Times are read as they are written, so convert them "
+                "if the training data is in another time zone."
+            )
+    if column.years and "hour" in (column.parts or ()):
+        dates = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
+        if dates and not any(":" in cell for cell in dates):
+            yield (
+                f"The column {name} has dates without a time, such as {dates[0]!r:.40}, which are "
+                "read as midnight. Add the times, because the model uses the hour."
+            )
+
+
+def read_times(table: CsvTable, name: str) -> NDArray[np.float64]:
+    """Return seconds since midnight with NaN for missing values, or raise JobError."""
+    return _read(table, name, parse_time, "a time such as 17:30")
+
+
+def _read(
+    table: CsvTable,
+    name: str,
+    parse: Callable[[str], float | None],
+    wanted: str,
+    remedy: str = REMEDY,
+) -> NDArray[np.float64]:
+    seconds = table.cells(name).map(parse, np.float64)
+    rows = np.flatnonzero(np.isnan(seconds))
+    if len(wrong := rows[~table.cells(name).take(rows).map(_is_gap, bool)]):
+        raise JobError(
+            f"The column {name} has {locate(table, name, wrong[0])}, where {wanted} is needed. "
+            + remedy
+        )
+    return seconds
+
+
+def _is_gap(cell: str) -> bool:
+    return is_blank(cell) or cell.strip() in ("NaT", "0000-00-00", "0000-00-00 00:00:00")
+
+
+def fit_date_format(table: CsvTable, name: str, order: str | None = None) -> dict[str, str] | None:
+    """Return the `type` and `order` of a column of dates or times, or None for other columns.
+
+    Raises:
+        JobError: If the dates can be read in several orders, and `order` is none of them.
+    """
+    cells = table.cells(name)
+    sample = [cell for cell in sample_cells(cells) if not _is_gap(cell)]
+    first = (cell for cell in sample[:NUM_QUICK_CELLS] if not _PLAIN_NUMBER.fullmatch(cell))
+    if not any(_is_date(cell) or parse_time(cell) is not None for cell in first):
+        return None
+    if iso_seconds(cells) is not None:
+        return {"type": "date"}
+    if _all_parse(cells, parse_time):  # A single 25:10 shows that these are durations.
+        return {"type": "time"}
+    if all(len(cell.strip()) <= 8 and cell.replace("-", "", 1).isdecimal() for cell in sample):
+        # Numbers and codes can look like 20240131 or 2011-12 by chance.
+        return {"type": "date"} if _all_parse(cells, parse_date) else None
+    if sum(not _is_date(cell) for cell in sample) > MAX_WRONG_SHARE * len(sample):
+        return None
+    return {"type": "date", **_fit_order(table, name, order)}
+
+
+def _is_date(cell: str) -> bool:
+    return any(parse_date(cell, order) is not None for order in EXAMPLES)
+
+
+def _all_parse(cells: Column, parse: Callable[[str], float | None]) -> bool:
+    return all(parse(cell) is not None or _is_gap(cell) for cell in cells.distinct[0])
+
+
+def _fit_order(table: CsvTable, name: str, given: str | None) -> dict[str, str]:
+    values, codes = table.cells(name).distinct
+    # The order shows in a date's first characters, which many times share.
+    examples = {cell[:12]: cell for cell in reversed(values)}.values()
+    open_cells = {cell for cell in examples if parse_date(cell) is None and _is_date(cell)}
+    if not open_cells:
+        return {}
+    num_wrong = {o: [*map(partial(parse_date, order=o), open_cells)].count(None) for o in EXAMPLES}
+    possible = [order for order, num in num_wrong.items() if num == 0]
+    if given and (given in possible or not possible):
+        return {"order": given}
+    if len(possible) < 2:  # If none fits, reading the column names the first wrong date.
+        return {"order": min(num_wrong, key=num_wrong.__getitem__)}
+    row = np.argmax(codes == next(n for n, cell in enumerate(values) if cell in open_cells))
+    options = " or ".join(f"--date-order {order} ({ORDER_NAMES[order]})" for order in possible)
+    raise JobError(
+        f"The dates in the column {name} are ambiguous, such as {locate(table, name, row)}. Pass "
+        f"{options}."
+    )

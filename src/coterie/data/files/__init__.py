@@ -1,0 +1,1 @@
+"""Finds and opens data files, on disk, in archives or on the Hugging Face Hub."""

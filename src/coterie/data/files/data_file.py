@@ -1,0 +1,128 @@
+"""Opens one data file, which may be compressed, a member of an archive or a sheet of a workbook."""
+
+from __future__ import annotations
+
+import bz2
+import gzip
+import io
+import lzma
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path, PurePath
+from typing import Any
+
+from coterie.config.data_names import COMPRESSIONS, uncompressed
+from coterie.config.installed import require_package
+from coterie.data.files.size_limits import check_expansion, check_record
+from coterie.data.progress import progress
+from coterie.data.tables.excel import sheet_as_csv
+from coterie.errors import JobError, quoted
+from coterie.runs.log.event_text import join_some
+
+EXCEL, PARQUET = ".xlsx", ".parquet"
+UNSUPPORTED = (".xls", ".xlsb", ".ods", ".tar", ".tgz", ".7z", ".rar")
+WITHOUT_LINES = (EXCEL, PARQUET, ".json", ".npy", ".npz")
+CHUNK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class DataFile:
+    """A local file, the name that messages give it, and the sheet or member to read."""
+
+    path: Path
+    name: str
+    part: str = ""
+
+    def __str__(self) -> str:
+        return self.name
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the file must be decompressed before its format can be read."""
+        return self.path.suffix.lower() in COMPRESSIONS
+
+    @cached_property
+    def suffix(self) -> str:
+        """The suffix of the format in lower case, such as `.csv` for `a.CSV.gz`."""
+        if self.path.suffix.lower() != ".zip":
+            return uncompressed(self.path.name).suffix.lower()
+        with _decompressing(), zipfile.ZipFile(self.path) as archive:
+            return PurePath(self._member(archive)).suffix.lower()
+
+    def read_bytes(self) -> bytes:
+        """Return the decompressed content. A sheet is returned as CSV in UTF-8."""
+        if self.suffix in UNSUPPORTED:
+            raise JobError(
+                "This type of file is not supported. Save the data as CSV, Parquet or .xlsx."
+            )
+        content, line_bytes = io.BytesIO(), 0
+        for chunk in self._chunks():
+            content.write(chunk)
+            if self.suffix not in WITHOUT_LINES:
+                end = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
+                line_bytes = len(chunk) - end - 1 + (line_bytes if end < 0 else 0)
+                check_record(line_bytes, lambda: content.getvalue().count(b"\n") + 1)
+        if self.suffix == EXCEL:
+            return sheet_as_csv(content.getvalue(), "" if self.is_compressed else self.part)
+        return content.getvalue()
+
+    def _chunks(self) -> Iterator[bytes]:
+        size_bytes = self.path.stat().st_size
+        with self.path.open("rb") as raw, progress(f"Reading {self}", size_bytes) as advance:
+            position = expanded_bytes = 0
+            with _decompressing(), self._decompressed(raw) as stream:
+                while chunk := stream.read(CHUNK_BYTES):
+                    if raw.seekable():
+                        advance(raw.tell() - position)
+                        position = raw.tell()
+                    if self.is_compressed:
+                        expanded_bytes += len(chunk)
+                        check_expansion(expanded_bytes, position)
+                    yield chunk
+
+    def _decompressed(self, raw: Any) -> Any:
+        match self.path.suffix.lower():
+            case ".gz":
+                return gzip.open(raw)
+            case ".bz2":
+                return bz2.open(raw)
+            case ".xz":
+                return lzma.open(raw)
+            case ".zip":
+                archive = zipfile.ZipFile(raw)
+                return archive.open(self._member(archive))
+            case ".zst":
+                require_package("pyarrow", "a .zst file")
+                import pyarrow
+
+                return pyarrow.CompressedInputStream(raw, "zstd")
+        return raw
+
+    def _member(self, archive: zipfile.ZipFile) -> str:
+        # Archives from macOS have a hidden companion for each file.
+        names = [n for n in archive.namelist() if n.rpartition("/")[2][:1] not in ("", ".")]
+        if self.part in names or (len(names) == 1 and not self.part):
+            return self.part or names[0]
+        if not names:
+            raise JobError("The archive is empty. Check its path.")
+        raise JobError(
+            f"The archive holds {join_some(names, ', ')}. Name one of its files, as in "
+            f"'{self.path.name}#{names[0]}'."
+        )
+
+
+@contextmanager
+def _decompressing() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, EOFError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.error) as error:
+        if isinstance(error, JobError) or getattr(error, "errno", None):
+            raise
+        raise JobError(
+            f"The file cannot be decompressed ({quoted(error):.200}). Copy it again, or "
+            "decompress it yourself."
+        ) from None

@@ -1,0 +1,159 @@
+"""Finds the files behind the names that a command or a job gives for its data."""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.config.data_names import is_on_hub, split_part, uncompressed
+from coterie.data.files.data_file import DataFile
+from coterie.data.files.hub_dataset import HubSplit
+from coterie.errors import JobError, quoted
+from coterie.runs.log.event_text import join_some
+
+
+@dataclass(frozen=True)
+class DataSource:
+    """Data under one or more names, which are relative to `root`."""
+
+    names: tuple[str, ...]
+    root: Path = Path()
+
+    @classmethod
+    def of(
+        cls, names: str | Path | DataSource | Sequence[str | Path], root: str | Path = "."
+    ) -> DataSource:
+        """Return the source for the arguments of a command, or for the value of a job key."""
+        if isinstance(names, DataSource):
+            return names
+        texts = map(str, [names] if isinstance(names, str | Path) else names)
+        # `Path` merges the two slashes, and reverses them on Windows.
+        restored = (
+            re.sub(r"[/\\]+", "/", n).replace("/", "//", 1) if is_on_hub(n) else n for n in texts
+        )
+        return cls(tuple(restored), Path(root))
+
+    def __str__(self) -> str:
+        return join_some([n if is_on_hub(n) else str(self.root / n) for n in self.names], ", ")
+
+    @property
+    def path(self) -> Path:
+        """The first name as a path, which is how a job file or a folder is given."""
+        return self.root / self.names[0]
+
+    def is_dir(self) -> bool:
+        """Check whether the source is a single folder."""
+        return len(self.names) == 1 and self.path.is_dir()
+
+    @property
+    def stem(self) -> str:
+        """The first name, without its folder and suffixes."""
+        if is_on_hub(name := self.names[0]):
+            return re.split("[@#]", name)[0].rpartition("/")[2]
+        return uncompressed(split_part(name)[0]).stem
+
+    def files(self) -> list[DataFile]:
+        """Return the files in order, downloading those on the Hub."""
+        found: dict[tuple[str, str], DataFile] = {}
+        with reading(self):
+            for file in (file for name in self.names for file in self._expand(name)):
+                if found.setdefault((os.path.abspath(file.path), file.part), file) is not file:
+                    raise JobError(f"The file {file} is named twice. Name it only once.")
+        return [*found.values()]
+
+    def exists(self) -> bool:
+        """Check whether all files are present, apart from those on the Hub."""
+        try:
+            local = (name for name in self.names if not is_on_hub(name))
+            return all(file.path.exists() for name in local for file in self._expand(name))
+        except JobError:
+            return False
+
+    def overlaps(self, other: DataSource) -> bool:
+        """Check whether two sources share a file or a split, without downloading either."""
+        return not self._identities().isdisjoint(other._identities())
+
+    def _identities(self) -> set[object]:
+        found: set[object] = set()
+        for name in self.names:
+            with suppress(JobError):
+                if is_on_hub(name):
+                    found.add(re.sub("@[^#]*|[#/]train$", "", name))
+                else:
+                    found |= {(file.path.resolve(), file.part) for file in self._expand(name)}
+        return found
+
+    def _expand(self, name: str) -> list[DataFile]:
+        if is_on_hub(name):
+            return HubSplit.find(name).download()
+        file, part = (name, "") if os.path.lexists(self.root / name) else split_part(name)
+        matches = [file]
+        if re.search(r"[*?]", file) and not os.path.lexists(self.root / file):
+            found = glob.glob(file.replace("[", "[[]"), root_dir=self.root)
+            # Excel keeps a lock file beside an open workbook.
+            matches = sorted(each for each in found if not Path(each).name.startswith("~$"))
+        if not matches:
+            raise JobError(f"No file matches {file}. Check the pattern.")
+        paths = (self.root / each for each in matches)
+        return [DataFile(path, f"{path}#{part}" if part else str(path), part) for path in paths]
+
+    def job_value(self, root: str | Path = ".") -> str | list[str]:
+        """Return the names for a job in the folder `root`, with datasets pinned to a commit."""
+        with reading(self):
+            names = [self._job_name(name, Path(root)) for name in self.names]
+        return names[0] if len(names) == 1 else names
+
+    def _job_name(self, name: str, root: Path) -> str:
+        if is_on_hub(name):
+            return HubSplit.find(name).pinned_name()
+        path = self.root / name
+        relative = Path(os.path.relpath(path.parent.resolve() / path.name, root.resolve()))
+        return (path if path.is_absolute() and ".." in relative.parts else relative).as_posix()
+
+    def held_out_split(self) -> DataSource | None:
+        """Return the validation split of a dataset on the Hub that was named without a split."""
+        if len(self.names) > 1 or not is_on_hub(self.names[0]):
+            return None
+        with reading(self):
+            name = HubSplit.find(self.names[0]).validation_name()
+        return DataSource.of(name) if name else None
+
+    def digest(self) -> str:
+        """Return a hash of the content and the format of all files."""
+        total = hashlib.sha256()
+        for file in self.files():
+            with reading(file), file.path.open("rb") as stream:
+                content = hashlib.file_digest(stream, "sha256").hexdigest()
+                total.update(repr((content, file.suffix, file.part)).encode())
+        return total.hexdigest()
+
+
+Data = Path | DataFile | DataSource
+
+
+def files_of(data: Data) -> list[DataFile]:
+    """Return the files of a path or a source."""
+    return [data] if isinstance(data, DataFile) else DataSource.of(data).files()
+
+
+@contextmanager
+def reading(data: Data) -> Iterator[None]:
+    """Name the file in every error that occurs while it is read. The innermost name is used."""
+    try:
+        yield
+    except (JobError, OSError) as error:
+        if vars(error).get("names_file"):
+            raise
+        named = JobError(
+            f"Cannot read {data}: {error.strerror or quoted(error)}. Check the path."
+            if isinstance(error, OSError)
+            else f"{data}: {error}"
+        )
+        vars(named).update(names_file=True, original=error)
+        raise named from None

@@ -1,0 +1,1 @@
+"""Reads a model's samples and labelled datasets from arrays, tables, JSON and images."""

@@ -1,0 +1,298 @@
+"""Reads the samples for a model from files: arrays, tables, JSON, texts and images."""
+
+from __future__ import annotations
+
+import io
+import json
+import sys
+import zipfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.config.column_spec import ColumnSpec
+from coterie.config.installed import require_package
+from coterie.config.text_encoding import parse_legacy_text, parse_text
+from coterie.data.features.table_encoding import (
+    known_values,
+    read_columns,
+    record_cells,
+    unfamiliar_values,
+)
+from coterie.data.files.data_file import EXCEL, DataFile
+from coterie.data.files.sources import Data, files_of
+from coterie.data.files.sources import reading as reading
+from coterie.data.samples.arrays import TensorSpec, fit_array
+from coterie.data.samples.images import IMAGES, list_images
+from coterie.data.samples.json_samples import JsonSamples, parse_json
+from coterie.data.tables.csv_table import (
+    SKIPPED_AS_EMPTY,
+    TEXT_COLUMN,
+    CsvTable,
+    note_lines,
+    parse_csv,
+)
+from coterie.data.tables.records import (
+    JSON_SUFFIXES,
+    PARQUET,
+    json_cells,
+    read_parquet,
+    read_records,
+)
+from coterie.errors import JobError
+from coterie.runs.log.event_log import WARNING_PREFIX
+from coterie.runs.log.event_text import join_some, printable
+
+Samples = dict[str, NDArray[Any]]
+RECORD_FILES = (".csv", ".tsv", ".txt", ".data", EXCEL, PARQUET, *JSON_SUFFIXES)
+
+
+@dataclass(frozen=True)
+class FileReader:
+    """Reads files as the inputs of a model."""
+
+    specs: Sequence[TensorSpec]
+    columns: Sequence[str] = ()  # the table columns that the model reads, in its order
+    encoding: Sequence[ColumnSpec] = ()  # set for a table task, which has an input for each column
+    needs_text: bool = False  # whether records are accepted only if they have a column of text
+
+    def read(self, path: Path | DataFile) -> Samples:
+        """Return a file's samples by input name, or raise `JobError` if they do not fit."""
+        file = DataFile(path, str(path)) if isinstance(path, Path) else path
+        readers: dict[str, Callable[[DataFile], Samples]] = {
+            ".npy": self._read_arrays,
+            ".npz": self._read_arrays,
+            ".csv": self._read_table,
+            ".tsv": self._read_table,
+            EXCEL: self._read_table,
+            PARQUET: self._read_parquet,
+            ".json": self._read_json,
+            ".jsonl": self._read_json,
+            ".txt": self._read_lines,
+            **dict.fromkeys(IMAGES, self._read_image),
+        }
+        with reading(file):
+            file.path.stat()
+            if self._reads_records:
+                return self._read_records(file)
+            if (read := readers.get(file.suffix)) is None:
+                raise JobError(
+                    f"This type of file is not supported. Save it as {', '.join([*readers][:9])} "
+                    "or an image."
+                )
+            return read(file)
+
+    def read_request(self, content: Any) -> Samples:
+        """Return the samples in parsed JSON, as `read` does for a file."""
+        if self._reads_records:
+            return self._from_records(json_cells(JsonSamples(content), self.columns))[0]
+        return self._fit(*JsonSamples(content).inputs(self.specs, self.columns))
+
+    def cells(self, file: DataFile, column: str) -> list[str]:
+        """Return the text of another column, for the same rows that `read` returns."""
+        is_csv = file.suffix not in (PARQUET, *JSON_SUFFIXES)
+        with reading(file):
+            if not is_csv or self._reads_records:
+                names = dict.fromkeys([*self.columns, column] if is_csv else [column])
+                return read_records(file, [*names], known_values(self.encoding)).column(column)
+            texts = self._text_columns if self._content == "text" else ()
+
+            def parse(text: str) -> list[str]:
+                table = parse_csv(
+                    text, [*(texts or self.columns), column], texts, is_sheet=file.suffix == EXCEL
+                )
+                return table.select([column]).column(column)
+
+            return parse_text(file.read_bytes(), "a table", parse)
+
+    @property
+    def _reads_records(self) -> bool:
+        return bool(self.encoding) or self._content == "record"
+
+    def _read_records(self, file: DataFile) -> Samples:
+        if file.suffix not in RECORD_FILES:
+            raise JobError(
+                "The model reads records by column name. Save them as CSV, Excel, Parquet or JSON."
+            )
+        table = read_records(file, self.columns, known_values(self.encoding), by_position=True)
+        samples, notes = self._from_records(table)
+        warn(file, [*table.notes, *notes, *unfamiliar_values(table, samples, self.encoding)])
+        return samples
+
+    def _from_records(self, table: CsvTable) -> tuple[Samples, list[str]]:
+        if self.encoding:
+            return read_columns(table, self.encoding)
+        cells, notes = record_cells(table, self.needs_text)
+        return {self.specs[0].name: cells}, notes
+
+    @property
+    def _text_columns(self) -> Sequence[str]:
+        names = [spec.name for spec in self.specs]
+        return self.columns or (names if len(names) > 1 else [TEXT_COLUMN])
+
+    @property
+    def _content(self) -> str:
+        return self.specs[0].content
+
+    def _fit(self, values: Sequence[Any], num_samples: int | None = None) -> Samples:
+        """Convert the values of each input, and check that no samples were merged or split."""
+        if len(values) != len(self.specs):
+            names = ", ".join(spec.name for spec in self.specs)
+            raise JobError(f"The model has the inputs {names}. Give them by name in .npz or JSON.")
+        pairs = zip(self.specs, values, strict=True)
+        samples = {spec.name: fit_array(each, spec, num_samples) for spec, each in pairs}
+        if len({len(each) for each in samples.values()}) != 1:
+            counts = ", ".join(f"{name} has {len(each)}" for name, each in samples.items())
+            raise JobError(f"The inputs differ in their number of samples: {counts}. Correct them.")
+        return samples
+
+    def _read_arrays(self, file: DataFile) -> Samples:
+        arrays = _load_arrays(file)
+        if len(arrays) == 1 and (len(self.specs) == 1 or "" in arrays):
+            return self._fit([*arrays.values()])
+        if missing := [spec.name for spec in self.specs if spec.name not in arrays]:
+            raise JobError(
+                f"There is no array {', '.join(missing)} among {', '.join(arrays) or 'none'}. Save "
+                "each input under its name."
+            )
+        return self._fit([arrays[spec.name] for spec in self.specs])
+
+    def _read_table(self, file: DataFile) -> Samples:
+        self._refuse_for_images("a table")
+        if self._content == "text":
+            return self._read_text_table(file)
+
+        def parse(text: str) -> tuple[CsvTable, NDArray[np.float64]]:
+            table = parse_csv(text, self.columns, is_sheet=file.suffix == EXCEL)
+            # Without a header, `select` fails unless each position stands for one named column.
+            if self.columns and (table.names or len(table.rows[0]) != len(self.columns)):
+                table = table.select(self.columns)
+            warn(file, [*table.notes, *self._note_column_order(table)])
+            return table, table.numbers()
+
+        table, numbers = parse_legacy_text(file.read_bytes(), parse)
+        warn(file, table.number_notes())
+        if table.names:
+            return self._fit([numbers], len(numbers))
+        samples = self._fit([numbers])
+        if len(samples[self.specs[0].name]) < len(numbers):  # as numpy.savetxt writes one sample
+            warn(file, [f"The {len(numbers)} rows together have the shape of one sample."])
+        return samples
+
+    def _note_column_order(self, table: CsvTable) -> list[str]:
+        """Return a warning if only the model or only the table names its columns."""
+        if len(table.rows[0]) == 1 or bool(self.columns) == bool(table.names):
+            return []
+        if self.columns:
+            names = join_some(self.columns, ", ")
+            return [f"There is no header, so the columns are read as {names}."]
+        return [
+            "The model does not name its columns, so all columns are used in the order of the "
+            "file. To choose them by name, add --use 'columns=[NAME, ...]'."
+        ]
+
+    def _read_text_table(self, file: DataFile) -> Samples:
+        wanted = self._text_columns
+
+        def parse(text: str) -> CsvTable:
+            return parse_csv(text, wanted, texts=wanted, is_sheet=file.suffix == EXCEL).select(
+                wanted
+            )
+
+        table = parse_text(file.read_bytes(), "a table", parse)
+        rows = zip(table.line_numbers, table.rows, strict=True)
+        empty = [line for line, row in rows if not all(map(str.strip, row))]
+        warn(file, [*table.notes, *note_lines("The model is given an empty text", empty)])
+        if len(wanted) == len(self.specs):
+            return self._fit([*zip(*table.rows, strict=True)], len(table.rows))
+        return self._fit([table.rows], len(table.rows))
+
+    def _read_json(self, file: DataFile) -> Samples:
+        self._refuse_for_images("JSON")
+        is_lines = file.suffix == ".jsonl"
+
+        def inputs(text: str) -> tuple[list[Any], int | None]:
+            return parse_json(text, is_lines).inputs(self.specs, self.columns)
+
+        return self._fit(*parse_text(file.read_bytes(), "JSON", inputs))
+
+    def _read_parquet(self, file: DataFile) -> Samples:
+        self._refuse_for_images("a table")
+        # Values that JSON lacks, such as dates and decimals, become text.
+        records = json.loads(json.dumps(read_parquet(file, None).to_pylist(), default=str))
+        return self._fit(*JsonSamples(records).inputs(self.specs, self.columns))
+
+    def _read_lines(self, file: DataFile) -> Samples:
+        if self._content != "text":
+            return self._read_table(file)  # spreadsheets save tab-separated tables as .txt
+        text = parse_text(file.read_bytes(), "texts", lambda text: text)
+        lines = [line.rstrip("\n") for line in io.StringIO(text, newline=None)]
+        filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
+        skipped = [n for n in range(1, max(filled, default=0)) if n not in filled]
+        warn(file, note_lines(SKIPPED_AS_EMPTY, skipped))
+        return self._fit([[*filled.values()]], len(filled))
+
+    def _read_image(self, file: DataFile) -> Samples:
+        if self._content != "image":
+            raise JobError(
+                "The model does not read images. Name a transform that prepares them, with "
+                "--use content=image --use transform=my_task:prepare or in the job's task.use."
+            )
+        if file.suffix in (".gif", ".tif", ".tiff") and _has_frames(file.path):
+            warn(file, ["The file holds several images, and only the first is read."])
+        return self._fit(
+            [[file.read_bytes() if file.is_compressed else file.path]]
+        )  # A folder of photos may not fit in memory.
+
+    def _refuse_for_images(self, found: str) -> None:
+        if self._content == "image":
+            raise JobError(
+                f"The model reads images, not {found}. Give image files, or pixels in a .npy file."
+            )
+
+
+def warn(path: Data, notes: Iterable[str]) -> None:
+    """Print warnings about a file or folder."""
+    for note in notes:
+        print(printable(f"{WARNING_PREFIX}{path}: {note}"), file=sys.stderr)
+
+
+def _load_arrays(file: DataFile) -> Mapping[str, NDArray[Any]]:
+    """Return a file's arrays by name. The array of a .npy file has an empty name."""
+    try:
+        with (
+            io.BytesIO(file.read_bytes()) if file.is_compressed else file.path.open("rb") as stream
+        ):
+            found = np.load(stream, allow_pickle=False)
+            return {"": found} if isinstance(found, np.ndarray) else dict(found)
+    except JobError:
+        raise
+    except (ValueError, EOFError, zipfile.BadZipFile) as error:
+        raise JobError(
+            "The file is damaged, holds Python objects, or is not a NumPy file. Save arrays of "
+            "numbers or texts with numpy.save."
+        ) from error
+
+
+def _has_frames(path: Path) -> bool:
+    require_package("PIL", "an image")
+    from PIL import Image
+
+    try:
+        with Image.open(path) as image:
+            return bool(getattr(image, "is_animated", False))
+    except (OSError, ValueError, Image.DecompressionBombError):  # decoding reports the cause
+        return False
+
+
+def expand_folder(path: Path | DataFile) -> list[DataFile]:
+    """Return the images below a folder, or else the files that a name stands for."""
+    if isinstance(path, DataFile) or not path.is_dir():
+        return files_of(path)
+    images, notes = list_images(path)
+    warn(path, notes)
+    return [DataFile(image, str(image)) for image in images]

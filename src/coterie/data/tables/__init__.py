@@ -1,0 +1,1 @@
+"""Reads the cells of tables from CSV, Excel, Parquet and JSON files."""

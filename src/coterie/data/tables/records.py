@@ -1,0 +1,204 @@
+"""Reads the cells of named columns as text, from CSV, Excel, Parquet or JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from coterie.config.installed import require_package
+from coterie.config.text_encoding import parse_text
+from coterie.data.files.data_file import EXCEL, DataFile
+from coterie.data.files.data_file import PARQUET as PARQUET
+from coterie.data.files.sources import Data, files_of, reading
+from coterie.data.samples.json_samples import JsonSamples, parse_json
+from coterie.data.tables.arrow_csv import head_of, parse_large_csv
+from coterie.data.tables.column import ArrowColumn, ColumnRows
+from coterie.data.tables.csv_table import (
+    CsvTable,
+    choose_separator,
+    find_columns,
+    find_named_row,
+    list_columns,
+    parse_csv,
+)
+from coterie.data.tables.joined_tables import join_tables
+from coterie.data.tables.kept_tables import kept_table
+from coterie.errors import JobError, quoted
+from coterie.runs.log.event_text import join_some
+
+JSON_SUFFIXES = (".json", ".jsonl")
+Choose = Callable[[Sequence[str]], Sequence[str]]
+
+
+def read_records(
+    data: Data, names: Sequence[str], known: Collection[str] = (), by_position: bool = False
+) -> CsvTable:
+    """Return the named columns of all files. A `known` value never marks its row as a total.
+
+    With `by_position`, a CSV file that has exactly these columns needs no header.
+    """
+
+    def select(table: CsvTable) -> CsvTable:
+        if by_position and not table.names and len(table.rows[0]) == len(names):
+            note = f"There is no header, so the columns are read as {join_some(names, ', ')}."
+            return replace(table, names=tuple(names), notes=(*table.notes, note))
+        return table.select(names)
+
+    def read(file: DataFile) -> CsvTable:
+        if file.suffix == PARQUET:
+            return replace(parquet_cells(read_parquet(file, names), names), decimal=".")
+        if file.suffix in JSON_SUFFIXES:
+            return _read_json(file, lambda _: names)
+        return _parse_table(file, file.read_bytes(), names, known, select)
+
+    return kept_table(data, names, known) or _read_each(data, read)
+
+
+def read_all_columns(data: Data, needed: Sequence[str], choose: Choose) -> CsvTable:
+    """Return the columns that `choose` picks from a header that has the `needed` names."""
+    first_names: list[str] = []
+
+    def read(file: DataFile) -> CsvTable:
+        table = _read_chosen(file, needed, choose)
+        first_names[:] = first_names or table.names
+        places = find_columns(table.names, first_names)
+        if extra := [name for place, name in enumerate(table.names) if place not in places]:
+            raise JobError(
+                f"The first file lacks the columns {list_columns(extra)}. Give all files the same "
+                "columns."
+            )
+        return table.select(first_names)
+
+    return _read_each(data, read)
+
+
+def _read_each(data: Data, read: Callable[[DataFile], CsvTable]) -> CsvTable:
+    tables = {}
+    for file in files_of(data):
+        with reading(file):
+            tables[file.name] = read(file)
+    return join_tables(tables)
+
+
+def _read_chosen(file: DataFile, needed: Sequence[str], choose: Choose) -> CsvTable:
+    if file.suffix == PARQUET:
+        table = read_parquet(file, None)
+        names = choose(table.column_names)
+        chosen = table.select(find_columns(table.column_names, names))
+        return replace(parquet_cells(chosen, names), decimal=".")
+    if file.suffix in JSON_SUFFIXES:
+        return _read_json(file, choose)
+    content = file.read_bytes()
+    if names := _header_without(content, needed):
+        choose(names)  # This reports a mistyped name before the rest of the file is parsed.
+    return _parse_table(file, content, needed, (), lambda table: table.select(choose(table.names)))
+
+
+def _header_without(content: bytes, needed: Sequence[str]) -> Sequence[str]:
+    """Return the header of a large file, if no row at its top has the needed names."""
+    head = head_of(content, needed)
+    if head and find_named_row(choose_separator(head, needed).preview(), needed) is None:
+        with suppress(JobError):
+            return parse_csv(head, needed).names
+    return ()
+
+
+def _parse_table(
+    file: DataFile,
+    content: bytes,
+    wanted: Sequence[str],
+    known: Collection[str],
+    select: Callable[[CsvTable], CsvTable],
+) -> CsvTable:
+    is_sheet = file.suffix == EXCEL
+    if not is_sheet and (table := parse_large_csv(content, wanted, known)):
+        return select(table)
+    return parse_text(
+        content, "a table", lambda text: select(parse_csv(text, wanted, (), known, is_sheet))
+    )
+
+
+def _read_json(file: DataFile, choose: Choose) -> CsvTable:
+    def parse(text: str) -> CsvTable:
+        samples = parse_json(text, is_lines=file.suffix == ".jsonl")
+        records = samples.content if isinstance(samples.content, list) else [samples.content]
+        names = dict.fromkeys(name for each in records if isinstance(each, dict) for name in each)
+        return json_cells(samples, choose([*names]))
+
+    return parse_text(file.read_bytes(), "JSON", parse)
+
+
+def read_parquet(file: Path | DataFile, names: Sequence[str] | None) -> Any:
+    """Return the named columns of a Parquet file as an Arrow table, or all columns for None."""
+    require_package("pyarrow", "a Parquet file")
+    from pyarrow import ArrowException, BufferReader, parquet
+
+    source: Any = file
+    if isinstance(file, DataFile):
+        source = BufferReader(file.read_bytes()) if file.is_compressed else file.path
+    try:
+        own_names = parquet.read_schema(source).names
+        if names is not None:
+            own_names = [own_names[place] for place in find_columns(own_names, names)]
+        table = parquet.read_table(source, columns=list(dict.fromkeys(own_names))).select(own_names)
+    except ArrowException as error:
+        raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
+    if not table.num_rows:
+        raise JobError("The table has no rows. Add the samples.")
+    return table
+
+
+def parquet_cells(table: Any, names: Sequence[str]) -> CsvTable:
+    """Return the cells of an Arrow table under these column names."""
+    from pyarrow import chunked_array
+
+    columns = [ArrowColumn(chunked_array([*map(_as_text, c.chunks)])) for c in table.columns]
+    rows = ColumnRows(columns, table.num_rows)
+    return CsvTable(tuple(names), rows, range(1, len(rows) + 1), row_word="row")
+
+
+def _as_text(array: Any) -> Any:
+    """Write each value of an Arrow array as Python's `str` does, and a null as an empty cell."""
+    import pyarrow
+    from pyarrow import compute
+
+    def in_python(values: Any) -> Any:
+        cells = ["" if value is None else str(value) for value in values.to_pylist()]
+        return pyarrow.array(cells, "large_string")
+
+    if pyarrow.types.is_integer(array.type) or array.type in ("string", "large_string"):
+        return array.cast("large_string").fill_null("")
+    if array.type not in ("float", "double"):
+        return in_python(array)
+    array = array.cast("double")
+    sizes = np.nan_to_num(np.abs(array.to_numpy(zero_copy_only=False)))
+    # Arrow writes whole numbers and exponents differently.
+    differs = (sizes < 1e-4) | (sizes >= 1e9) | (sizes == np.floor(sizes))
+    others = array.filter(differs).dictionary_encode(null_encoding="encode")
+    written = in_python(others.dictionary).take(others.indices)
+    return compute.replace_with_mask(array.cast("large_string"), differs, written)
+
+
+def json_cells(samples: JsonSamples, names: Sequence[str]) -> CsvTable:
+    """Return the named fields of JSON records. A null becomes an empty cell.
+
+    >>> json_cells(JsonSamples([{"job": None, "Age": 39}, [50, "clerk"]]), ["age", "job"]).rows
+    (('39', ''), ('50', 'clerk'))
+    """
+    rows, word = samples.rows(names), "line" if samples.lines else "record"
+    numbers = samples.lines or tuple(range(1, len(rows) + 1))
+    for number, row in zip(numbers, rows, strict=True):
+        for name, value in zip(names, row, strict=True):
+            if isinstance(value, list | dict):
+                raise JobError(
+                    f"The field {name} in {word} {number} holds {json.dumps(value):.60}. Give it "
+                    "one number or text, or null for a missing value."
+                )
+    cells = tuple(tuple("" if value is None else str(value) for value in row) for row in rows)
+    return CsvTable(tuple(names), cells, numbers, row_word=word, decimal=".")

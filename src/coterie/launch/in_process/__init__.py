@@ -1,0 +1,1 @@
+"""The trainers that need no other process."""

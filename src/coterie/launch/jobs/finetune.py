@@ -1,0 +1,326 @@
+"""Chooses the defaults of `coterie finetune`, and generates its sample responses."""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import date
+from pathlib import Path
+from typing import Any
+
+from coterie.config.chat_options import DATA_VERSION, Vision
+from coterie.config.data_names import is_on_hub
+from coterie.config.job import Job, parse_job
+from coterie.config.language_model import OBJECTIVES, LanguageModelSpec
+from coterie.config.overrides import with_overrides
+from coterie.data.files.sources import DataSource
+from coterie.data.pretrained.base_model import locate
+from coterie.data.pretrained.chat_settings import listed_ids, stop_token_ids
+from coterie.data.pretrained.gguf_files import refuse_gguf
+from coterie.data.pretrained.loading import load_config, load_tokenizer
+from coterie.errors import CoterieError, JobError
+from coterie.launch.jobs.post_training_job import check_data
+from coterie.llm.chat.chat_prompt import chat_request
+from coterie.llm.chat.chat_template import PLAIN_TEMPLATE, ChatTemplate, end_of_turn
+from coterie.llm.chat.image_inputs import job_vision
+from coterie.llm.generation.request import Request, Sampling
+from coterie.llm.responses.chat_format import ChatFormat
+from coterie.llm.training_data.chat_examples import IGNORED, ChatExamples, load_job_examples
+from coterie.llm.training_data.chat_marks import PairsFound
+from coterie.llm.training_data.chats import Chat
+from coterie.llm.training_data.example_text import Part, example_parts
+from coterie.runs.log.event_log import WARNING_PREFIX
+
+DEFAULT_BATCH = 8
+GRPO_BATCH = 4  # prompts, each of which gives a group of responses
+# Of the learning rate for imitation. Preferences and rewards give noisier gradients.
+LR_FACTORS = {"dpo": 0.1, "grpo": 0.5, "distillation": 1.0}
+MIN_EPOCHS, MAX_EPOCHS, MIN_STEPS = 3, 10, 60
+# The schedule ends above zero, so that a run that is resumed with more epochs still learns.
+FINAL_LR_FACTOR = 0.1
+SAMPLE_TOKENS = 48
+TEXT_PROMPT_TOKENS = 24
+
+
+@dataclass(frozen=True)
+class Sample:
+    """A held-out prompt, and the response that the data gives to it."""
+
+    prompt: str
+    expected: str
+    request: Request
+
+    @classmethod
+    def of(cls, chat: Chat, tokenizer: Any, vision: Vision | None = None) -> Sample:
+        """Take the first response of a conversation, or the continuation of a text."""
+        if chat.messages:
+            *before, response = chat.messages[: chat.responses[0] + 1]
+            request = chat_request(tokenizer, vision, before, chat.tools, Path())
+            if ChatFormat(tokenizer, ()).hides_thought_markers:
+                request = replace(request, skip_special_tokens=False)
+            return cls(before[-1]["content"], response["content"], request)
+        ids = tokenizer(chat.text, verbose=False)["input_ids"]
+        length = min(TEXT_PROMPT_TOKENS, math.ceil(len(ids) / 2))
+        parts = (ids[:length], ids[length:])
+        prompt, expected = (tokenizer.decode(part, skip_special_tokens=True) for part in parts)
+        return cls(prompt, expected, Request(tuple(ids[:length])))
+
+
+@dataclass(frozen=True)
+class FinetuningJob:
+    """The keys of a job file, and what was learned about the data while choosing them."""
+
+    values: dict[str, Any]
+    description: list[str]
+    notes: tuple[str, ...]
+    sample: Sample | None  # unless the run itself shows responses, or has no single one to expect
+    tokenizer: Any
+    spec: LanguageModelSpec  # with the overrides
+    example: list[Part]  # the first training example
+    rejected: Sequence[Part] = ()  # its other side, if it is a pair
+
+
+def names_in_job(source: DataSource) -> str | list[str]:
+    """Return files as the user has named them, and datasets on the Hub with their commits."""
+    if any(map(is_on_hub, source.names)):
+        return source.job_value()
+    names = [Path(name).as_posix() for name in source.names]
+    return names[0] if len(names) == 1 else names
+
+
+def _draft(
+    name: str, task: Mapping[str, Any], lr: float, overrides: Sequence[str]
+) -> tuple[Job, LanguageModelSpec, bool]:
+    """Return the job before its data is read, its task, and whether the user has set a limit."""
+    draft = with_overrides(_job_values(name, task, lr, {}, 1), overrides)
+    job = parse_job({**draft, "until": draft.get("until") or {"epochs": 1}}, "The job")
+    if not isinstance(job.task, LanguageModelSpec):
+        raise JobError("coterie finetune trains only language models. Do not set `task.kind`.")
+    return job, job.task, bool(draft.get("until"))
+
+
+def finetuning_job(
+    name: str,
+    task: Mapping[str, Any],
+    overrides: Sequence[str],
+    resumed_task_of: Callable[[Job], LanguageModelSpec | None] = lambda job: None,
+) -> FinetuningJob:
+    """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    if {"chosen", "rejected"} & {*(task.get("columns") or ())}:
+        task = {"dpo": {}, **task}
+    try:
+        return _finetuning_job(name, task, overrides, resumed_task_of)
+    except JobError as error:
+        if not isinstance(vars(error).get("original"), PairsFound):
+            raise
+    return _finetuning_job(name, {**task, "dpo": {}}, overrides, resumed_task_of)
+
+
+def _finetuning_job(
+    name: str,
+    task: Mapping[str, Any],
+    overrides: Sequence[str],
+    resumed_task_of: Callable[[Job], LanguageModelSpec | None],
+) -> FinetuningJob:
+    from coterie.llm.quantization.quantized_model import check_base
+    from coterie.llm.training.trained_weights import describe_trained
+
+    job, spec, _ = _draft(name, task, 1.0, overrides)
+    config, tokenizer = _open_model(spec, Path(job.root))
+    max_length = _max_length(spec, config)
+    lr = _learning_rate(spec, getattr(config, "hidden_size", None))
+    resumed = resumed_task_of(_draft(name, task, lr, overrides)[0])
+    if (version := resumed.chat_options.data_version if resumed else DATA_VERSION) > 1:
+        task = {**task, "data_version": version}
+    spec = _draft(name, task, lr, overrides)[1].with_prompts(resumed, date.today())
+    check_base(spec, job.root, is_resumed=resumed is not None)
+    task = {**task, "max_length": max_length}
+    if spec.objective:
+        checked = check_data(spec, Path(job.root))
+        options = spec.template_options if resumed else checked.template_options
+        task = {**task, "template_options": dict(options)} if options else task
+        values = _complete_values(name, task, lr, overrides, checked.num_train)
+        lines = [*checked.description, describe_trained(spec, job.root)]
+        shown = checked.example, checked.rejected
+        return FinetuningJob(values, lines, checked.notes, None, tokenizer, spec, *shown)
+    data = load_job_examples(spec, job.root, tokenizer, max_length)
+    if options := (spec if resumed else data).template_options:
+        task = {**task, "template_options": dict(options)}
+    values = _complete_values(name, task, lr, overrides, len(data.train))
+    description = _describe(data, max_length, tokenizer, spec.template_date)
+    description.append(describe_trained(spec, job.root))
+    if spec.lora is not None and data.sample.messages:
+        description += _end_token_warning(
+            stop_token_ids(*locate(spec, job.root)), config, tokenizer
+        )
+    sample = Sample.of(data.sample, tokenizer, job_vision(spec, job.root))
+    example = example_parts(tokenizer, data.train[0])
+    return FinetuningJob(values, description, data.notes, sample, tokenizer, spec, example)
+
+
+def _complete_values(
+    name: str, task: Mapping[str, Any], lr: float, overrides: Sequence[str], num_train: int
+) -> dict[str, Any]:
+    """Return the job's keys, with a limit and a schedule that suit the number of samples."""
+    job, spec, has_limit = _draft(name, task, lr, overrides)
+    steps_per_epoch, until = math.ceil(num_train / job.batch), job.until if has_limit else {}
+    default = _epochs(steps_per_epoch, 1 if spec.objective else MIN_EPOCHS)
+    default = {} if until.keys() & {"epochs", "steps", "minutes"} else default
+    limits = {**default, **until}
+    num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
+    values = _job_values(name, task, lr, default, num_steps)
+    return {**values, "batch": min(values["batch"], num_train)}
+
+
+def _job_values(
+    name: str, task: Mapping[str, Any], lr: float, until: Mapping[str, int], num_steps: float
+) -> dict[str, Any]:
+    values = {
+        "name": name,
+        "task": {"kind": "language_model", **task},
+        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": lr, "weight_decay": 0.0}},
+    }
+    if math.isfinite(num_steps):
+        decay = {"start_factor": 1.0, "end_factor": FINAL_LR_FACTOR}
+        values["scheduler"] = {
+            "call": "torch.optim.lr_scheduler:LinearLR",
+            "with": {**decay, "total_iters": math.ceil(num_steps)},
+            "every": "step",
+        }
+    batch = GRPO_BATCH if task.get("grpo") else DEFAULT_BATCH
+    return {**values, "batch": batch, "until": dict(until)}
+
+
+def _epochs(steps_per_epoch: int, least: int = MIN_EPOCHS) -> dict[str, int]:
+    """Return the default limit. A small file needs more epochs to get enough steps.
+
+    >>> _epochs(1000), _epochs(12), _epochs(1)
+    ({'epochs': 3}, {'epochs': 5}, {'epochs': 10})
+    """
+    return {"epochs": min(max(least, math.ceil(MIN_STEPS / steps_per_epoch)), MAX_EPOCHS)}
+
+
+def default_learning_rate(width: int | None, has_lora: bool) -> float:
+    """Return the customary rate for a model of width 4096, scaled up for narrower models.
+
+    >>> [default_learning_rate(width, has_lora=True) for width in (576, 2048, 4096, None)]
+    [0.001, 0.0004, 0.0002, 0.0002]
+    >>> default_learning_rate(4096, has_lora=False)
+    2e-05
+    """
+    rate = min(2e-4 * 4096 / (width or 4096), 1e-3)
+    return float(f"{rate if has_lora else rate / 10:.1g}")
+
+
+def _learning_rate(spec: LanguageModelSpec, width: int | None) -> float:
+    factor = next((LR_FACTORS[key] for key in OBJECTIVES if getattr(spec, key)), 1.0)
+    return float(f"{factor * default_learning_rate(width, spec.lora is not None):.1g}")
+
+
+def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
+    """Return the model's configuration and tokenizer, without loading its weights."""
+    path = root / spec.model
+    refuse_gguf(spec.model, path)
+    if path.is_file():
+        raise JobError(
+            f"{spec.model} is a file, but the model must be a folder or a name on the Hugging Face "
+            "Hub. The model comes first: coterie finetune MODEL DATA"
+        )
+    source, revision = locate(spec, root)
+    config = load_config(source, revision, spec.trust_remote_code)
+    if config.is_encoder_decoder:
+        raise JobError(
+            f"{spec.model} is an encoder-decoder model, but coterie finetune trains causal "
+            "language models. Choose one such as HuggingFaceTB/SmolLM2-135M-Instruct."
+        )
+    return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
+
+
+def _max_length(spec: LanguageModelSpec, config: Any) -> int:
+    context: int = getattr(config, "max_position_embeddings", None) or 0
+    if context <= 0:
+        return spec.max_length
+    if spec.max_length > context and "max_length" in spec.model_fields_set:
+        raise JobError(
+            f"The maximum length {spec.max_length} exceeds the model's context of {context} "
+            "tokens. Lower --max-length."
+        )
+    return min(spec.max_length, context)
+
+
+def _describe(data: ChatExamples, max_length: int, tokenizer: Any, day: date | None) -> list[str]:
+    num_labels = sum(int((each["labels"][1:] != IGNORED).sum()) for each in data.train)
+    lines = [
+        f"Examples: {len(data.train):,} for training and {len(data.validation):,} for validation, "
+        f"{data.num_truncated:,} truncated to {max_length:,} tokens.",
+        f"An epoch has {data.num_tokens:,} tokens, of which {num_labels:,} count towards the loss.",
+    ]
+    if tokenizer.chat_template == PLAIN_TEMPLATE:
+        lines.append('The model has no chat template, so turns start with "User:" or "Assistant:".')
+    if day and data.sample.messages and ChatTemplate(tokenizer).writes_date():
+        lines.append(
+            f"The chat template writes the date. The examples keep {day}, and served prompts have "
+            "the current date."
+        )
+    return [*lines, *data.choice]
+
+
+def _end_token_warning(stop_ids: list[int], config: Any, tokenizer: Any) -> list[str]:
+    """Warn about an end token whose embedding may be untrained, since LoRA leaves it frozen."""
+    known = [*stop_ids, *listed_ids(getattr(config, "eos_token_id", None))]
+    token = end_of_turn(tokenizer)
+    if token in (None, tokenizer.eos_token) or tokenizer.convert_tokens_to_ids(token) in known:
+        return []
+    return [
+        f"{WARNING_PREFIX}The chat template ends responses with {token!r}, which is not the "
+        "model's own end token. A base model may not learn it with LoRA. If responses do not "
+        "stop, use the instruction-tuned model or --full."
+    ]
+
+
+def response_before(job: Job, prepared: FinetuningJob) -> str:
+    """Return the base model's response, and free its memory for training."""
+    from coterie.llm.models.model import load_base
+    from coterie.machine.precision import tuned_dtype
+    from coterie.machine.torch_device import best_device
+
+    assert isinstance(job.task, LanguageModelSpec)
+    device = best_device()
+    model = load_base(job.task, job.root, tuned_dtype(job.task.precision, device), device)
+    text = _respond(model, prepared)
+    del model
+    _free_memory()
+    return text
+
+
+def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
+    """Return the response of the run's best weights, which `coterie chat` uses too."""
+    from coterie.machine.torch_device import best_device
+    from coterie.serving.loading.load import load_trained
+    from coterie.serving.loading.source import Source
+
+    _free_memory()
+    return _respond(load_trained(Source.find(run_folder), device=best_device()).module, prepared)
+
+
+def _respond(model: Any, prepared: FinetuningJob) -> str:
+    """Generate the start of a response with greedy decoding."""
+    from coterie.llm.generation.engine import Engine
+
+    assert prepared.sample is not None
+    request = replace(prepared.sample.request, sampling=Sampling(0), max_tokens=SAMPLE_TOKENS)
+    try:
+        outputs = list(Engine(model, prepared.tokenizer).stream(request))
+    except CoterieError as error:  # Training does not depend on the sample.
+        return f"(No response was generated. {error})"
+    ellipsis = " ..." if outputs[-1].finish_reason == "length" else ""
+    return "".join(output.text for output in outputs).strip() + ellipsis
+
+
+def _free_memory() -> None:
+    from coterie.machine.torch_device import empty_cache
+
+    gc.collect()
+    empty_cache()  # Agents in other processes cannot use what this one has cached.

@@ -1,0 +1,63 @@
+"""Turns the options that choose a table's held-out rows into the keys of a new job."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from coterie.config.table_spec import TableSpec
+from coterie.data.features.column_dates import fit_date_format
+from coterie.data.features.table_encoding import known_values, labelled_rows, read_values
+from coterie.data.features.table_fitting import FittedTable
+from coterie.data.features.table_split import Split
+from coterie.data.files.sources import DataSource, reading
+from coterie.data.tables.csv_table import CsvTable, find_columns
+from coterie.data.tables.records import read_records
+from coterie.errors import JobError
+
+
+@dataclass(frozen=True)
+class HeldOutOptions:
+    """A validation file, or the column with each row's time or group."""
+
+    validation: str = ""
+    time: str = ""
+    group: str = ""
+
+    def __post_init__(self) -> None:
+        if sum(map(bool, (self.validation, self.time, self.group))) > 1:
+            raise JobError(
+                "--validation, --split-by-time and --split-by-group cannot be combined. Use one."
+            )
+
+    @property
+    def column(self) -> str:
+        return self.time or self.group
+
+    def test_data(self, train: DataSource) -> DataSource | None:
+        """Return the validation file, or else the validation split of a dataset on the Hub."""
+        if self.validation:
+            return DataSource.of(self.validation)
+        return None if self.column else train.held_out_split()
+
+    def split(self, table: CsvTable, date_order: str | None) -> Split:
+        """Return the split of a table whose last column is the label."""
+        if not self.column:
+            return Split()
+        name = table.names[find_columns(table.names, [self.column])[0]]
+        if name == table.names[-1]:
+            raise JobError(f"The rows cannot be split by their label {name}. Name another column.")
+        if self.group:
+            return Split("group", name)
+        return Split("time", name, (fit_date_format(table, name, date_order) or {}).get("order"))
+
+
+def with_validation(fitted: FittedTable, test: DataSource) -> FittedTable:
+    """Count the rows of a validation file, and warn about those that are trained on."""
+    spec = TableSpec(train="", **fitted.keys)
+    with reading(test):
+        known = known_values(spec.inputs, spec.classes)
+        table = read_records(test, [*spec.column_names, spec.label], known)
+        read_values(table, spec.inputs)  # A wrong cell must stop the job from being written.
+        rows = labelled_rows(table, spec)
+    notes = [*fitted.notes, *fitted.labelled.note_overlap(table, rows)]
+    return replace(fitted, num_test=len(rows), notes=notes)

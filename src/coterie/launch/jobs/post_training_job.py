@@ -1,0 +1,93 @@
+"""Checks and describes the data of `coterie finetune` with preferences, rewards or a teacher."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.errors import JobError
+from coterie.llm.chat.template_options import Options
+from coterie.llm.post_training.built_in_rewards import WITH_ANSWER, built_in, is_built_in
+from coterie.llm.post_training.episodes import Episode
+from coterie.llm.post_training.prompts import Prompt
+from coterie.llm.post_training.user_code import split_reference
+from coterie.llm.post_training.user_process import RewardError, UserProcess
+from coterie.llm.training_data.chats import note_places
+from coterie.llm.training_data.example_text import Part, example_parts
+from coterie.tasks.post_training import PostTrainingData
+
+
+class CheckedData(NamedTuple):
+    """What the command needs to know about a job's pairs or prompts."""
+
+    num_train: int
+    description: list[str]
+    notes: tuple[str, ...]
+    example: list[Part]
+    rejected: list[Part]  # the other side of the first pair
+    template_options: Options
+
+
+def check_data(spec: LanguageModelSpec, root: Path) -> CheckedData:
+    """Read the data, and check what can be checked without running the user's functions."""
+    rewards = spec.grpo.rewards if spec.grpo else []
+    for name in rewards:
+        (built_in if is_built_in(name) else split_reference)(name, root)
+    for name in spec.online.tools if spec.online else ():
+        split_reference(name, root)
+    if spec.distillation:
+        from coterie.stages.post_training.teacher import TeacherModel
+
+        TeacherModel.of(spec, root)
+    # Without their schemas, a record that lists tools would be refused.
+    read = spec.model_copy(update={"ignore": [*spec.ignore, "tools"]})
+    data = PostTrainingData.load(read if spec.online and spec.online.tools else spec, root)
+    train, num_held_out = data.records.train, len(data.records.validation)
+    counts = f"{len(train):,} for training and {num_held_out:,} for validation."
+    if spec.dpo:
+        lines, example = [f"Objective: DPO. Pairs: {counts}"], train[0].chosen[0]
+    else:
+        lines, example = (
+            [f"Objective: {_objective(spec)}. Prompts: {counts}"],
+            Episode(train[0], None).example(),
+        )
+    if not {*rewards}.isdisjoint(WITH_ANSWER):
+        fields = ", ".join(f"`{name}`" for name in dict.fromkeys(p.answer_field for p in train))
+        lines.append(f"The right answers are read from {fields}.")
+    parts, records = example_parts(data.tokenizer, example), data.records
+    rejected = example_parts(data.tokenizer, train[0].rejected[0]) if spec.dpo else []
+    notes = (*records.notes, *(_note_solutions(train) if "exact" in rewards else ()))
+    return CheckedData(len(train), lines, notes, parts, rejected, records.template_options)
+
+
+def check_functions(spec: LanguageModelSpec, root: Path) -> None:
+    """Load the user's rewards and tools as a run does, or raise JobError. None is called."""
+    rewards = [name for name in (spec.grpo.rewards if spec.grpo else ()) if not is_built_in(name)]
+    tools = spec.online.tools if spec.online else ()
+    if not rewards and not tools:
+        return
+    try:
+        with closing(UserProcess(str(root), rewards, tools)) as process:
+            process.call("tool_schemas")
+    except RewardError as error:
+        raise JobError(str(error)) from None
+
+
+def _note_solutions(prompts: Sequence[Prompt]) -> list[str]:
+    marks = ("\n####", "\\boxed")
+    places = [p.place for p in prompts if any(str(p.answer).find(mark) > 1 for mark in marks)]
+    text = (
+        "The reward `exact` needs a response to equal the whole answer. Use --reward number to "
+        "compare only the results, because these answers look like worked solutions"
+    )
+    return note_places(text, places)
+
+
+def _objective(spec: LanguageModelSpec) -> str:
+    if spec.distillation:
+        return f"distillation from {spec.distillation.teacher}"
+    assert spec.grpo is not None
+    return f"GRPO with {spec.grpo.group_size} responses to each prompt"

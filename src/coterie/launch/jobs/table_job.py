@@ -1,0 +1,113 @@
+"""Chooses the job for `coterie train FILE --label COLUMN`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from coterie.config.installed import require_package
+from coterie.data.features.column_cells import spelling
+from coterie.data.features.table_fitting import FittedTable, fit_table
+from coterie.data.features.table_split import Split
+from coterie.data.files.sources import DataSource
+from coterie.data.samples.sample_files import reading
+from coterie.data.tables.csv_table import find_columns, list_columns
+from coterie.data.tables.kept_tables import keep_table
+from coterie.data.tables.records import read_all_columns
+from coterie.errors import JobError
+from coterie.launch.jobs.held_out import HeldOutOptions, with_validation
+from coterie.launch.jobs.table_schema import describe_schema, with_embeddings, with_encoder
+from coterie.runs.log.event_text import join_some
+
+MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
+DEFAULT_SPLIT = HeldOutOptions()
+
+
+@dataclass(frozen=True)
+class SchemaOptions:
+    """The order of ambiguous dates, and the pretrained model for texts."""
+
+    date_order: str | None = None
+    model: str = ""
+
+
+def table_job(
+    path: Path | DataSource,
+    root: Path,
+    label: str,
+    ignored: Sequence[str],
+    is_classification: bool | None,
+    schema: SchemaOptions = SchemaOptions(),
+    held_out: HeldOutOptions = DEFAULT_SPLIT,
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the keys of a job in the folder `root`, and lines that describe the choices."""
+    require_package("sklearn", "training on a table", "tables")
+    test = held_out.test_data(DataSource.of(path))
+    choose = partial(_choose_columns, label=label, ignored=ignored, split_column=held_out.column)
+    with reading(path):
+        table = read_all_columns(path, [label] if label else [], choose)
+        split = Split("none") if test else held_out.split(table, schema.date_order)
+        # No held-out group is seen in training, so its name could not help.
+        is_unused = held_out.group or spelling(held_out.time) in map(spelling, ignored)
+        unused = (split.column or "") if is_unused else ""
+        fitted = fit_table(
+            table, table.names[-1], is_classification, schema.date_order, split, unused
+        )
+    fitted = with_validation(fitted, test) if test else fitted
+    split_keys = {"test": test.job_value(root)} if test else fitted.split.job_keys()
+    keep_table(path, table, table.names[-1])
+    train = DataSource.of(path).job_value(root)
+    model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
+    task = {"kind": "table", "train": train, **split_keys, "model": model}
+    values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
+    if schema.model:
+        values = with_encoder(values, table, schema.model, root)
+    else:
+        values = with_embeddings(values)
+    return values, [
+        *_describe(fitted),
+        *describe_schema(values["task"], fitted.reasons),
+        *fitted.notes,
+    ]
+
+
+def _choose_columns(
+    names: Sequence[str], label: str, ignored: Sequence[str], split_column: str
+) -> list[str]:
+    """Return the columns to read, with the label last."""
+    if not label:
+        found = f"Its columns are {list_columns(names)}." if names else "It has no header."
+        raise JobError(f"Name the column to predict with --label. {found}")
+    label_place, *others = find_columns(names, [label, *ignored])
+    if label_place in others:
+        raise JobError(f"The label {label} cannot be ignored. Remove it from --ignore.")
+    needed = find_columns(names, [split_column] if split_column else [])
+    skipped = {label_place, *set(others).difference(needed)}
+    return [*(n for place, n in enumerate(names) if n and place not in skipped), names[label_place]]
+
+
+def _training_keys(num_train: int) -> dict[str, Any]:
+    batch = min(256, max(16, 2 ** int(math.log2(max(1, num_train // 32)))))
+    epochs = math.ceil(MIN_STEPS * batch / num_train)
+    return {
+        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": 0.002, "weight_decay": 0.1}},
+        "batch": batch,
+        "until": {"epochs": min(MAX_EPOCHS, max(MIN_EPOCHS, epochs))},
+        "best": "test_loss",  # Accuracy on a small test set is too coarse to choose weights.
+    }
+
+
+def _describe(fitted: FittedTable) -> list[str]:
+    keys = fitted.keys
+    classes = keys.get("classes", ())
+    target = (
+        f"one of {len(classes)} classes ({join_some(classes, ', ')})" if classes else "a number"
+    )
+    return [
+        f"Predicting {keys['label']} as {target}, with {fitted.num_train:,} rows for training and "
+        f"{fitted.num_test:,} held out."
+    ]

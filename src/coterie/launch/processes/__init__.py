@@ -1,0 +1,1 @@
+"""The entry points of the coordinator, agents, stages and helper processes."""

@@ -1,0 +1,555 @@
+"""An agent process: it joins a run, builds the task, and carries out the coordinator's orders."""
+
+from __future__ import annotations
+
+import atexit
+import json
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import closing, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.agents.files.run_files import RunFiles
+from coterie.agents.group.recovery import Stopped
+from coterie.agents.group.worker import Worker
+from coterie.agents.profiling.quick_start import StepProfiler
+from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+from coterie.agents.runtime.file_sender import FileSender
+from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
+from coterie.agents.runtime.raised_error import (
+    AgentFailed,
+    AgentRefused,
+    describe_raised,
+    errors_on_screen,
+)
+from coterie.agents.separate.agent import SeparateAgent
+from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
+from coterie.agents.shared_data import Execute, data_access
+from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
+from coterie.agents.whole_model import check_memory_limit
+from coterie.config.data_paths import paths_outside_root
+from coterie.config.hidden_secrets import hide_secrets
+from coterie.config.job import Job, load_job, parse_job
+from coterie.config.knowledge import KnowledgeSettings
+from coterie.config.task_specs import SeparateSpec
+from coterie.config.user_code import check_same_code, remove_sources, write_sources
+from coterie.coordinator.state.back_off import BackOff
+from coterie.errors import (
+    EXIT_FAILED,
+    EXIT_REFUSED,
+    EXIT_TERMINATED,
+    CoterieError,
+    JobError,
+    JoinError,
+    TrainingError,
+    quoted,
+)
+from coterie.launch.processes.agent_presence import AgentPresence
+from coterie.launch.processes.full_disk import is_disk_full, wait_for_space
+from coterie.machine.addresses import address_towards, format_host_port
+from coterie.machine.cpu_quota import make_cores_reader
+from coterie.machine.memory_limit import own_limit_bytes
+from coterie.machine.open_files import flush_open_files
+from coterie.machine.parent_process import ProcessWatchdog
+from coterie.machine.resources import granted_cores
+from coterie.machine.torch_device import best_device
+from coterie.machine.torch_import import reuse_freed_memory
+from coterie.runs.log.event_text import printable
+from coterie.scripts.agent_folder import AgentFolder
+from coterie.scripts.ranks.agent import RankAgent, RankHosting
+from coterie.scripts.ranks.contract import RunAccess
+from coterie.scripts.relaunch import JoinCommand, Relauncher, exit_for_relaunch
+from coterie.scripts.user_loop.group_agent import ScriptContext
+from coterie.scripts.user_loop.main_module import become_script
+from coterie.scripts.user_loop.script import run_script
+from coterie.tasks.building.allowed_calls import EVERY_MODULE, check_calls, check_entry_points
+from coterie.tasks.datasets.passes import seeded_rng
+from coterie.tasks.sharing.loading import is_remote_agent
+from coterie.tracebacks import traceback_of
+from coterie.training.job_setup import setup_from_job
+from coterie.training.learner import ModelLearner
+from coterie.training.random_state import repeatable
+from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, make_identity
+from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
+from coterie.transport.data.kafka import KafkaTopic
+from coterie.transport.data.relay import ServerTransport
+from coterie.transport.fetch.client import FetchClient
+
+NUM_SCRIPT_FAILURES = 5  # A new process forgets its failures, so it always waits as after these.
+SERVING = "serving"  # the kind of job with which a pool welcomes its replicas or stages
+
+
+@dataclass(frozen=True)
+class JoinSettings:
+    """The settings for joining a run: the coordinator's address and key, and the local code."""
+
+    endpoint: str
+    key: Path | JoinKey
+    root: Path = Path()  # it may differ from the coordinator's
+    watch: ProcessWatchdog = field(default_factory=lambda: ProcessWatchdog(0))
+    accepts_code: bool = False  # whether to run the code that the run ships instead
+    # The local modules that the run may name in addition to that code.
+    allowed_modules: tuple[str, ...] = (EVERY_MODULE,)
+    is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
+    files: RunFiles | None = None
+    command: JoinCommand | None = None  # with which the agent replaces its process
+    entry_points: tuple[str, ...] = ()  # If given, the run may start no other files below `root`.
+
+    @property
+    def forwarder_endpoint(self) -> str:
+        """The address through which the agent reaches the server, or "" on the coordinator's
+        machine.
+
+        >>> JoinSettings("h:1", Path("join.key")).forwarder_endpoint
+        'h:1'
+        >>> JoinSettings("h:1", Path("join.key"), watch=ProcessWatchdog(7)).forwarder_endpoint
+        ''
+        """
+        return "" if self.watch.pid else self.endpoint
+
+
+@dataclass(frozen=True)
+class _Joined:
+    """What an agent has once the coordinator has admitted it."""
+
+    hello: Hello
+    key: JoinKey
+    files: dict[str, bytes]  # of the checkpoint to resume from
+    client: ControlClient
+    transports: AgentTransports
+    relauncher: Relauncher
+
+    @property
+    def folder(self) -> AgentFolder:
+        """The shared folder of the job's script."""
+        forwarder = self.transports.forwarder_endpoint
+        connect = partial(FetchClient, forwarder, self.key, self.hello.name) if forwarder else None
+        return AgentFolder(self.transports.file_sender.staging_folder, connect)
+
+
+def join_run(
+    name: str,
+    settings: JoinSettings,
+    rest_s: Callable[[float], float],
+    learner: ModelLearner | None = None,
+) -> str:
+    """Take part in a run until it ends, and return the reason why it ended.
+
+    If the run restarts from a checkpoint, or this machine's disk was full, this agent joins again
+    as a new one.
+
+    Args:
+        name: The agent's name.
+        settings: How to reach the coordinator and where to find the code.
+        rest_s: Returns how long to pause after some seconds of computing. This throttles the agent
+            where cgroups are not available.
+        learner: A learner that was built in advance, to save time.
+
+    Raises:
+        JoinError: If the coordinator does not admit the agent.
+    """
+    # The parent process also starts the coordinator, and the watchdog notices if it ends.
+    timeout_s = None if settings.watch.pid else CONNECT_TIMEOUT_S
+    back_off = BackOff()
+    while True:
+        try:
+            reason, should_rejoin = _join_once(name, settings, rest_s, learner, timeout_s)
+            if not should_rejoin:
+                return reason
+        except (CoterieError, OSError) as error:
+            if not (settings.forwarder_endpoint and is_disk_full(error)) or was_terminated():
+                raise
+            wait_for_space(error, back_off)
+        learner = timeout_s = None  # another coordinator may be about to start
+
+
+def _join_once(
+    name: str,
+    settings: JoinSettings,
+    rest_s: Callable[[float], float],
+    learner: ModelLearner | None,
+    timeout_s: float | None,
+) -> tuple[str, bool]:
+    """Take part once, and return why that ended and whether to join again."""
+    _check_byte_order(sys.byteorder)
+    key = settings.key if isinstance(settings.key, JoinKey) else JoinKey.read(settings.key)
+    endpoint, forwarder = settings.endpoint, settings.forwarder_endpoint
+    client = _connect(name, key, settings)
+    transports = None
+    try:
+        address = address_towards(client.endpoint)  # the only one that the agent listens on
+        transports = AgentTransports(address, key, name, client.inbox, forwarder)
+        hello = make_hello(name, format_host_port(address, 0), best_device())  # not yet listening
+        welcome = receive_welcome(client, hello, endpoint, timeout_s)
+        print(f"joined the run at {endpoint} as {name}", flush=True)
+        if welcome.job.get("kind") == SERVING:
+            return _work_for_pool(name, key, settings, welcome, client)
+        files = _receive_files(client, welcome.num_files)
+        root = _accept(settings, welcome, client, is_training=True, can_receive=bool(forwarder))
+        job = {**welcome.job, "root": str(root.resolve())}
+        if welcome.staging_folder and not forwarder:  # A remote run may not name a folder here.
+            transports.file_sender.staging_folder = Path(welcome.staging_folder)
+        restart = partial(_restart, settings, welcome, root)
+        joined = _Joined(hello, key, files, client, transports, Relauncher(client, restart))
+        if job.get("script") and (parsed := parse_job(job)).has_real_ranks:
+            return _host_ranks(parsed, joined, forwarder, rest_s), False
+        return _train(job, joined, settings, rest_s, learner)
+    except (JoinError, OSError) as error:
+        if client.should_rejoin:
+            return client.stop_reason, True
+        client.send(Goodbye(reason=quoted(error)))
+        raise
+    finally:
+        if transports is not None:
+            transports.file_sender.close()
+            transports.close()
+        client.close()
+
+
+def _work_for_pool(
+    name: str, key: JoinKey, settings: JoinSettings, welcome: Welcome, client: ControlClient
+) -> tuple[str, bool]:
+    """Be a replica or a stage, and return why that ended and whether to join again."""
+    from coterie.launch.processes.stage_agent import run_stage_agent
+    from coterie.stages.processes import AgentStart
+    from coterie.transport.data.calls import ServerLost
+
+    offer, is_training = welcome.job, bool(welcome.job.get("trains"))
+    root = _accept(settings, welcome.model_copy(update={"job": offer["run"]}), client, is_training)
+    client.close()  # The pool knows this agent by its other connection.
+    start = AgentStart(offer, key, root, settings.endpoint, forwarder=settings.endpoint)
+    try:
+        should_rejoin = run_stage_agent(name, start)
+    except ServerLost as error:
+        raise AgentFailed(str(error)) from None
+    owner = "coordinator" if is_training else "server"
+    reason = _print_reason(f"the {owner} has {'restarted' if should_rejoin else 'ended'}")
+    if should_rejoin:  # A new process holds neither the earlier code nor its memory.
+        _restart(settings, welcome, root)
+    return reason, should_rejoin
+
+
+def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:
+    client = ControlClient(settings.endpoint, key, make_identity(name))
+    settings.watch.last_contact_s = lambda: client.last_received_s
+    process = psutil.Process()
+    client.memory_bytes = lambda: process.memory_info().rss
+    if settings.is_preemptible:
+        leave_on_sigterm(client)
+    return client
+
+
+def _restart(settings: JoinSettings, welcome: Welcome, root: Path) -> None:
+    if welcome.staging_folder and not settings.forwarder_endpoint:
+        exit_for_relaunch()
+    if settings.command is not None:
+        if root != settings.root:
+            remove_sources(welcome.source_files, root)
+        settings.command.run_again()
+
+
+def _host_ranks(job: Job, joined: _Joined, forwarder: str, rest_s: Callable[[float], float]) -> str:
+    print(describe_work(job), flush=True)
+    access = RunAccess(forwarder, joined.key.text(), joined.hello.name) if forwarder else None
+    staging_folder = joined.transports.file_sender.staging_folder
+    with errors_on_screen(joined.client.send), joined.folder.for_ranks() as files:
+        hosting = RankHosting(job, joined.hello, rest_s(1.0), staging_folder, access, files)
+        stop = RankAgent(hosting, joined.client).run()
+    joined.relauncher.follow()
+    return _checked_end(joined.client, stop.reason)
+
+
+def _train(
+    job: dict[str, Any],
+    joined: _Joined,
+    settings: JoinSettings,
+    rest_s: Callable[[float], float],
+    learner: ModelLearner | None,
+) -> tuple[str, bool]:
+    name, client, forwarder = joined.hello.name, joined.client, settings.forwarder_endpoint
+    joined.transports.file_sender.serve(client, name)
+    with closing(AgentPresence(client, joined.transports)) as presence:
+        executor = presence.watching(AgentEffectExecutor(name, client, joined.transports, rest_s))
+        connect = partial(FetchClient, settings.endpoint, joined.key, name)
+        data = data_access(job, name, client, connect, executor, _may_read_data(settings, job))
+        with errors_on_screen(client.send), data if forwarder else nullcontext(executor) as execute:
+            return _run_job(job, joined, execute, learner)
+
+
+def _run_job(
+    fields: dict[str, Any], joined: _Joined, execute: Execute, learner: ModelLearner | None
+) -> tuple[str, bool]:
+    hello, files, client, transports = joined.hello, joined.files, joined.client, joined.transports
+    sender = transports.file_sender
+    try:
+        job = parse_job(fields)
+        print(describe_work(job), flush=True)
+        if may_connect_to_peers(job):
+            transports.encrypts = job.encrypt
+            hello = hello.model_copy(update={"endpoint": transports.p2p_transport.contact})
+            client.send(hello)
+        if job.script is not None:
+            context = ScriptContext(
+                hello, job, files, execute, client.send, lambda: client.disconnect_reason, sender
+            )
+            watch = partial(joined.folder.watch_script, is_resumed=bool(files), name=hello.name)
+            return _run_script(replace(context, watch_files=watch), joined.relauncher), False
+        if isinstance(job.task, SeparateSpec):
+            return _checked_end(client, run_separate_agent(job, hello, transports, execute)), False
+        worker = _make_worker(learner or _build_learner(job), hello, files, sender)
+    except (AgentFailed, AgentRefused):
+        raise
+    except CoterieError as error:
+        return _refuse(client, error), False
+    except Exception as error:  # raised by the user's code while the task is built
+        client.send(message := describe_raised(error))
+        print(hide_secrets(message.traceback), file=sys.stderr)
+        raise AgentFailed(message.reason) from None
+    worker.profile_steps = StepProfiler(job, hello)
+    client.send(worker.learner.ready())
+    with repeatable(job.deterministic):
+        reason = run_effects(worker.run_loop(), execute)
+    if worker.raised_reason:
+        raise AgentFailed(worker.raised_reason)
+    if worker.failure is not None and is_disk_full(worker.failure):
+        raise worker.failure
+    return _checked_end(client, reason), worker.should_rejoin
+
+
+def _refuse(client: ControlClient, error: CoterieError) -> str:
+    client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
+    if is_remote_agent() and not isinstance(error, Stopped):
+        raise AgentRefused(str(error)) from None
+    return _print_reason(str(error))
+
+
+def _run_script(context: ScriptContext, relauncher: Relauncher) -> str:
+    script = context.job.script
+    assert script is not None
+    become_script(Path(context.job.root, script.path), script.args)  # also for its exit handlers
+    try:
+        return _print_reason(run_script(replace(context, relaunch=relauncher.request)))
+    except (CoterieError, OSError) as error:
+        if is_remote_agent() and is_disk_full(error) and not was_terminated():
+            relauncher.client.close()  # A script can start again only in a new process.
+            wait_for_space(error, BackOff(NUM_SCRIPT_FAILURES))
+            relauncher.restart()
+        raise
+    finally:
+        flush_open_files()  # The garbage collector may close a file before its buffer.
+        relauncher.follow()
+
+
+def _checked_end(client: ControlClient, reason: str) -> str:
+    """Print and return why the run ended, or raise AgentFailed if the coordinator was lost."""
+    if client.disconnect_reason:
+        raise AgentFailed(client.disconnect_reason)
+    return _print_reason(reason)
+
+
+def _make_worker(
+    learner: ModelLearner, hello: Hello, files: dict[str, bytes], sender: FileSender
+) -> Worker:
+    get_granted_cores = make_cores_reader(hello.device)
+    worker = Worker(
+        hello.name, learner, hello=hello, get_granted_cores=get_granted_cores, file_sender=sender
+    )
+    if files:
+        worker.resume(files)
+    return worker
+
+
+def _print_reason(reason: str) -> str:
+    """Print the reason before anything is closed, since an agent may be killed once it leaves."""
+    print(printable(hide_secrets(reason)), flush=True)
+    return reason
+
+
+def _check_byte_order(byte_order: str) -> None:
+    if byte_order != "little":
+        raise JoinError(
+            "This machine is big-endian, but agents exchange numbers in little-endian order. "
+            "Leave it out of the run."
+        )
+
+
+def _accept(
+    settings: JoinSettings,
+    welcome: Welcome,
+    client: ControlClient,
+    is_training: bool,
+    can_receive: bool = False,
+) -> Path:
+    """Check the job, start its backup if this machine keeps it, and return the code's folder."""
+    root = _code_folder(settings, welcome, client, can_receive)
+    if settings.files is not None and is_training:
+        shipped = welcome.source_files if settings.accepts_code else {}
+        settings.files.keep_backup({**welcome.job, "root": str(root.resolve())}, shipped)
+    return root
+
+
+def _may_read_data(settings: JoinSettings, job: dict[str, Any]) -> bool:
+    """Return whether the job's data paths may be opened on this machine."""
+    trusts_run = settings.accepts_code or EVERY_MODULE in settings.allowed_modules
+    return trusts_run or not paths_outside_root(parse_job(job), settings.allowed_modules)
+
+
+def _code_folder(
+    settings: JoinSettings, welcome: Welcome, client: ControlClient, can_receive: bool = False
+) -> Path:
+    """Return the folder of the run's code: the verified local one, or a shipped copy."""
+    try:
+        if not settings.accepts_code:
+            check_same_code(settings.root, welcome.code_digests)
+            # A served Hugging Face folder has no job, and so it names no code.
+            if welcome.job and EVERY_MODULE not in settings.allowed_modules:
+                job = parse_job({**welcome.job, "root": str(settings.root.resolve())})
+                check_entry_points(job, settings.entry_points)
+                receives_data = can_receive and bool(job.share_data)
+                check_calls(job, welcome.code_digests, settings.allowed_modules, receives_data)
+            return settings.root
+        if not (welcome.code_digests or welcome.source_files):  # A built-in task has no code.
+            return settings.root
+        folder = Path(tempfile.mkdtemp(prefix="coterie-"))
+        atexit.register(remove_sources, welcome.source_files, folder)
+        write_sources(welcome.source_files, folder)
+        return folder
+    except JobError as error:
+        client.send(Goodbye(reason=str(error)))
+        raise
+
+
+def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
+    """Receive the files of the checkpoint to resume from."""
+    assembly = FileAssembler()
+    while len(assembly.files) < num_files:
+        chunk = client.next_message()
+        if not isinstance(chunk, StateChunk):
+            raise JoinError(
+                "The coordinator did not send the checkpoint's files. Restart this agent."
+            )
+        assembly.add(chunk)
+    return assembly.files
+
+
+def _build_learner(job: Job) -> ModelLearner:
+    check_memory_limit(job, own_limit_bytes())
+    with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
+        with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
+            setup = setup_from_job(job, best_device())
+        learner = ModelLearner(setup)
+        learner.warm_up(list(range(min(2, learner.task.num_train))))
+    return learner
+
+
+def main(
+    name: str, settings: JoinSettings, num_threads: int, rest_s: Callable[[float], float]
+) -> int:
+    """Run an agent process, and return its exit code.
+
+    With `num_threads` of 0, it uses one thread for each core of its CPU quota, which torch ignores.
+    """
+    _configure_torch(num_threads)
+    return _run_with_exit_code(lambda: join_run(name, settings, rest_s))
+
+
+def run_spare(
+    job: Path,
+    settings: JoinSettings,
+    num_threads: int,
+    make_rest_s: Callable[[float], Callable[[float], float]],
+) -> int:
+    """Run a warm spare, which builds the task and then waits to replace an agent.
+
+    The agent's name and duty cycle arrive as a line of JSON on standard input. If the input ends
+    without one, the spare was not needed.
+    """
+    _configure_torch(num_threads)
+
+    def take_over() -> str:
+        learner = _build_learner(load_job(job))
+        line = sys.stdin.readline()
+        if not line:
+            return _print_reason("not needed")
+        name, duty = json.loads(line)
+        return join_run(name, settings, make_rest_s(duty), learner)
+
+    return _run_with_exit_code(take_over)
+
+
+def _configure_torch(num_threads: int) -> None:
+    torch.set_num_threads(num_threads or max(1, int(granted_cores())))
+    torch.set_flush_denormal(True)  # denormals, as in decayed moments, are slow
+    reuse_freed_memory()
+
+
+def _run_with_exit_code(run: Callable[[], str]) -> int:
+    inherit_backup_models()
+    try:
+        run()
+    except CoterieError as error:
+        print(f"coterie: {printable(hide_secrets(quoted(error)))}", file=sys.stderr)
+        if not was_terminated():
+            return EXIT_FAILED if isinstance(error, TrainingError) else EXIT_REFUSED
+    return EXIT_TERMINATED if was_terminated() else 0
+
+
+class UpdateStoreConnection:
+    """This process's connection to the update store, whose address may change."""
+
+    def __init__(
+        self,
+        sharing: KnowledgeSettings | None,
+        connect: Callable[[str], ServerTransport],
+        own_name: str,
+    ) -> None:
+        self._connect = connect
+        self._transport: ServerTransport | None = None
+        sharing = sharing or KnowledgeSettings(groups="none")
+        self._remote_store = RemoteUpdateStore(max_age_s=sharing.max_age_s)
+        topic = KafkaTopic(sharing.store, own_name) if sharing.store else None
+        self._topic_store = None if topic is None else TopicUpdateStore(topic, sharing.max_age_s)
+        self._address = ""
+
+    @property
+    def update_store(self) -> RemoteUpdateStore | TopicUpdateStore:
+        """The broker's topic if the job names one, and otherwise the server's store."""
+        return self._topic_store or self._remote_store
+
+    def configure(self, address: str, routing: UpdateRouting) -> None:
+        """Connect to the store at this address, and send and receive these updates only."""
+        self.update_store.set_routing(routing)
+        if self._topic_store is None and address and address != self._address:
+            self.close()  # a store before this one has died
+            self._address = address
+            self._transport = self._connect(address)
+            self._remote_store.connect(self._transport)
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+
+
+def run_separate_agent(
+    job: Job, hello: Hello, transports: AgentTransports, execute: Execute
+) -> str:
+    """Train until the coordinator says to stop, and return its reason."""
+    connection = UpdateStoreConnection(job.knowledge, transports.connect_to_server, hello.name)
+    try:
+        agent = SeparateAgent(
+            job, hello, connection.update_store, connection.configure, device=best_device()
+        )
+        agent.file_sender = transports.file_sender
+        return run_effects(agent.run_loop(), execute)
+    finally:
+        connection.close()

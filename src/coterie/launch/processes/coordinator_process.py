@@ -1,0 +1,588 @@
+"""The coordinator's process, which connects a coordinator to sockets, clocks, agents and files.
+
+It runs as `python -m coterie.launch.processes.coordinator_process RUN_FOLDER PID`, where PID is the
+user's command. Loads no torch.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import random
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from pathlib import Path
+
+from coterie.config.best_metric import best_metric_of
+from coterie.config.job import Job, dump_job, load_job
+from coterie.config.task_specs import SeparateSpec
+from coterie.coordinator.coordinator import Coordinator
+from coterie.coordinator.files.backup import BackupProvider
+from coterie.coordinator.files.models import ModelProvider
+from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.files.script_files import FolderHub
+from coterie.coordinator.main_process import summary_notes
+from coterie.coordinator.ranks.coordinator import RanksCoordinator
+from coterie.coordinator.ranks.relaunch import EarlyOutput, has_trained, relaunch_event
+from coterie.coordinator.ranks.run_state import RanksRun
+from coterie.coordinator.separate.coordinator import SeparateCoordinator
+from coterie.coordinator.state.base_run import BaseRun
+from coterie.coordinator.state.run_report import summary
+from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.user_scripts import restore_division
+from coterie.engines.agent_supervisor import AgentSupervisor
+from coterie.engines.processes.data_source import DataSourceProcess
+from coterie.engines.processes.fork_client import ForkServer
+from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
+from coterie.engines.ray.remote_agents import RayAgents
+from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
+from coterie.launch.processes.agent_connections import AgentConnections
+from coterie.launch.processes.script_exits import (
+    ScriptExitWait,
+    show_late_output,
+    warn_of_late_errors,
+)
+from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
+from coterie.machine.child_process import EXIT_INTERRUPTED, EXIT_MODEL_LOST, describe_exit
+from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
+from coterie.machine.resources import granted_cores, memory_available_bytes
+from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
+from coterie.monitor.knowledge_report import save_graph
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import known_value
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import ResumeState
+from coterie.runs.checkpoints.staged_files import (
+    STAGING_FOLDER,
+    clear_staging_folder,
+    cleared_staging_folder,
+    is_staging,
+)
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.run_folder import first_step_s, resumes_without_checkpoint, write_job_file
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.audit import UNAUDITED_KINDS, audit
+from coterie.runs.log.event_log import WARNING_PREFIX, StoredEvents
+from coterie.runs.log.event_text import Event, printable
+from coterie.runs.log.process_logs import trim_logs
+from coterie.runs.recorder import RunRecorder
+from coterie.scripts.ranks.kept_files import KEPT_FOLDER, settle_kept_files
+from coterie.transport.control.admission import Admission
+from coterie.transport.control.channel import ControlServer
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.file_offers import FileOffer
+from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
+from coterie.transport.control.rank_messages import Relaunch
+from coterie.transport.fetch.broker import FetchBroker
+
+TICK_S = 0.1
+MIN_PAUSE_S = 1.0  # between two ticks, after which this process was asleep or busy
+HEARTBEAT_S = 2.0
+MAX_FILE_NOTES = 10  # in the summary
+SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
+UNREPLAYED_KINDS = frozenset({"pace", "said", "work"})  # the frequent ones
+
+
+class CoordinatorProcess:
+    """Runs a coordinator until its run is over."""
+
+    def __init__(
+        self,
+        run_folder: Path,
+        launcher_pid: int,
+        resume: LoadedCheckpoint | None,
+        past_events: Iterable[Event] = (),
+        after_model_loss: bool = False,
+        fork_server: ForkServer | None = None,
+    ) -> None:
+        self.job = load_job(run_folder / "job.yaml")
+        self._offer = RunOffer.of(self.job)
+        self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
+        own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
+        self._control_server, self._broker = _open_control_server(
+            self.job, run_folder, past_events, own_names
+        )
+        endpoint = self._control_server.endpoint
+        self._recorder = RunRecorder(run_folder, self.job)
+        self._agents = create_agents(
+            self.job, run_folder, endpoint, launcher_pid, self._recorder.log, fork_server
+        )
+        self._resume = resume
+        self._hub = FolderHub(Path.cwd(), run_folder, self._recorder.log, self._is_folder_idle)
+        self._set_coordinator(after_model_loss, self._past_events)
+        if isinstance(self.coordinator.run, Run) and self.job.script is not None:
+            restore_division(self.coordinator.run, past_events)
+        self._will_restart = False  # if so, remote agents reconnect with the same keys
+        self._parameter_server = ServerProcess(
+            run_folder, endpoint, launcher_pid, fork_server=fork_server
+        )
+        self._data_source = DataSourceProcess(run_folder)
+        self._connections = AgentConnections(
+            self._control_server, self.coordinator.run, self._recorder.log
+        )
+        self._early_output = EarlyOutput()
+        self._kill_at_s: float | None = None
+        self._next_heartbeat_s = self._last_chunk_s = 0.0
+        self._awake_s = time.monotonic()
+        self._backup = BackupProvider(self.job, run_folder, self._recorder.log)
+        self.skipped_warning = ""  # why a newer checkpoint was skipped
+
+    def _set_coordinator(self, is_auto_resumed: bool, past_events: Iterable[Event]) -> None:
+        resume = ResumeState(self._resume.files, self._resume.meta) if self._resume else None
+        self.coordinator = create_coordinator(self.job, self._run_folder, resume, past_events)
+        run = self.coordinator.run
+        run.is_auto_resumed = is_auto_resumed
+        run.own_agents = local_agent_names(self.job) if self.job.engine.kind == "local" else None
+        run.staging_folder = self._run_folder.absolute() / STAGING_FOLDER
+        run.source_files, run.shipped_files = self._offer.code, self._offer.shipped_code
+        if isinstance(self.coordinator, RanksCoordinator):
+            self.coordinator.run.exchange_files = self._hub.exchange
+            self.coordinator.run.outdated_files = self._hub.outdated_files
+
+    def _is_folder_idle(self) -> bool:
+        """With shared batches, only the main process sends files, so no other one is disturbed."""
+        run = self.coordinator.run
+        return not isinstance(run, RanksRun) or run.attempt is None or run.is_done
+
+    def serve(self) -> int:
+        """Run until the end, and return the exit code."""
+        staging = cleared_staging_folder(self._run_folder, is_in_use=bool(self._past_events))
+        with staging, self._recorder, closing(self):
+            with wake_on_signals(self._on_signal) as wakeup_socket:
+                if self._past_events:
+                    self._take_over()
+                else:
+                    self._start_run()
+                self._offer_files()
+                self.coordinator.start(time.monotonic())
+                while not self.coordinator.run.is_done:
+                    self._control_server.wait(TICK_S, wakeup_socket)
+                    drain(wakeup_socket)
+                    self._handle_requests()
+                    self._receive_messages()
+                    self._handle_exits()
+                    self.coordinator.tick(self._now_s())
+                    self._inject_drill_fault()
+                    self._send_heartbeats()
+                    self._flush()
+                    self._update_backup()
+                    self._hub.tick()
+                self._recorder.await_space()
+                self._finish_backup()
+                self._await_script_exits(wakeup_socket)
+                self._collect_script_files()
+            return self._finish()
+
+    def _now_s(self) -> float:
+        """Return the time, and excuse the agents' silence while this process was not listening."""
+        now_s = time.monotonic()
+        if (pause_s := now_s - self._awake_s) > MIN_PAUSE_S:
+            self.coordinator.run.membership.excuse_pause(pause_s, now_s)
+        self._awake_s = now_s
+        return now_s
+
+    def _await_script_exits(self, wakeup_socket: socket.socket) -> None:
+        """Wait for the threads and `atexit` handlers of the user's script, which may save files."""
+        run, wait = self.coordinator.run, ScriptExitWait(self._recorder.log, time.monotonic())
+        if not isinstance(run, Run) or run.job.script is None or run.is_model_lost:
+            return
+        if run.is_abandoned:
+            return
+        while True:
+            running = sorted(filter(run.has_final_weights, self._agents.running_agents()))
+            self._recorder.poll_requests()
+            is_complete = run.progress.script_end_reason and not run.failure
+            is_stopped = self._recorder.is_interrupted or not is_complete
+            if wait.is_over(running, is_stopped, time.monotonic()):
+                break
+            mark_alive()
+            select.select([wakeup_socket], [], [], TICK_S)
+            drain(wakeup_socket)
+        for name in filter(run.has_final_weights, run.own_agents or ()):
+            if name == run.progress.main_agent and not run.failure:
+                show_late_output(self._run_folder / f"{name}.log", self._recorder.log)
+            warn_of_late_errors(self._run_folder / f"{name}.log", self._recorder.log)
+
+    def _collect_script_files(self) -> None:
+        run = self.coordinator.run
+        main = run.progress.main_agent if isinstance(run, Run) and not run.failure else ""
+        if self._offer.shares_written_files and not run.is_model_lost:
+            self._hub.finish(lambda: "" if self._recorder.is_interrupted else main)
+
+    def _offer_files(self) -> None:
+        if self._offer.shares_written_files:
+            self._hub.serve(self._broker)
+        if self._offer.shares_samples:
+            self._data_source.offer(self.job, self._broker)
+        models = ModelProvider(self._broker, self._offer.models)
+        if self.job.agents.remote and self.job.agents.local:  # This machine needs them anyway.
+            models.prepare()
+        self._backup.serve(self._broker)
+
+    def _update_backup(self) -> None:
+        coordinator = self.coordinator
+        if self.job.backup_on and coordinator.run.has_begun:
+            logged_round = math.inf  # Separate tasks log no samples.
+            if isinstance(coordinator, Coordinator):
+                logged_round = coordinator.run.progress.ledger.last_logged_round
+            self._backup.tick(logged_round, coordinator.run.is_ending)
+
+    def _finish_backup(self) -> None:
+        run = self.coordinator.run
+        if self.job.backup_on and run.has_begun and not run.is_model_lost:
+            self._recorder.log_written(wait=True)
+            self._backup.finish()
+
+    def _start_run(self) -> None:
+        run, endpoint = self.coordinator.run, self._control_server.endpoint
+        start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
+        if self.job.agents.remote:
+            start.offers = self._offer.describe()
+        self._recorder.start(start, self._resume, self.skipped_warning)
+        self._agents.start()
+
+    def _take_over(self) -> None:
+        """Take over from a coordinator that died, whose processes still run."""
+        self._recorder.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
+        past = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
+        self._agents.adopt({e["member"]: e["pid"] for e in past if e["kind"] == "agent"})
+        if server_pids := [e["pid"] for e in past if e["kind"] == "server"]:
+            self._parameter_server.adopt(server_pids[-1])
+        if any(event["kind"] == "fault" for event in past):
+            self._kill_at_s = float("inf")  # the drill took place already
+
+    def _on_signal(self, number: int) -> None:
+        if number == GRACEFUL_STOP_SIGNAL:
+            self._recorder.is_interrupted = True  # the signal may have arrived during a decision
+            return
+        self.close()  # stop at once, without saving the state
+        self._recorder.close()
+        clear_staging_folder(self._run_folder)
+        os._exit(EXIT_INTERRUPTED)
+
+    def watch_launcher(self, launcher_pid: int) -> None:
+        """Exit without saving if the user's command is killed and saving stalls."""
+        end = partial(signal.raise_signal, signal.SIGINT)
+        ProcessWatchdog(launcher_pid, SAVE_TIMEOUT_S, self._last_saving_s, end).start()
+
+    def _last_saving_s(self) -> float:
+        """Return when a checkpoint was last being received or written."""
+        is_saving = self._recorder.is_saving or is_staging(self._run_folder, SAVE_TIMEOUT_S)
+        return time.monotonic() if is_saving else max(self._last_chunk_s, self._hub.last_sending_s)
+
+    def _handle_requests(self) -> None:
+        """Pass on a request to save or to stop, which takes effect at the end of the round."""
+        recorder, run = self._recorder, self.coordinator.run
+        recorder.poll_requests()
+        if recorder.is_save_requested:
+            run.is_save_requested, recorder.is_save_requested = True, False
+        if recorder.is_interrupted and not run.stop_reason:
+            self.coordinator.stop(INTERRUPTED)
+
+    def close(self) -> None:
+        """End the processes that this one has started, and close its sockets."""
+        self._agents.close()
+        self._put_back_files()
+        self._parameter_server.close()
+        self._broker.close()
+        self._data_source.close()
+        self._control_server.close()
+        if not self._will_restart:
+            remove_keys(self._run_folder)
+
+    def _put_back_files(self) -> None:
+        """Undo the deletions of a restarted script that was killed during its set-up."""
+        kept = self._run_folder / KEPT_FOLDER
+        with suppress(OSError):
+            for root in (*kept.iterdir(), kept):  # With shared batches, each agent has a folder.
+                for text in settle_kept_files(root, Path.cwd()):
+                    print(f"{WARNING_PREFIX}{text}", file=sys.stderr)
+            self._hub.files.reclaim()
+
+    def _receive_messages(self) -> None:
+        for name, message in self._connections.receive():
+            if isinstance(message, StateChunk | FileOffer):
+                self._last_chunk_s = time.monotonic()
+            if isinstance(message, BadMessage):
+                self.coordinator.reject(name, str(message), self._now_s())
+            elif isinstance(message, Relaunch):
+                self._relaunch(name, message)
+            else:
+                self.coordinator.receive(name, message, self._now_s())
+            self._flush()
+
+    def _relaunch(self, name: str, request: Relaunch) -> None:
+        """Start the script again on all agents, under the coordinator that its mode needs."""
+        run = self.coordinator.run
+        if self.job.script is None or request.earlier != self.job.script.launcher:
+            return
+        if has_trained(run):
+            reason = f"{request.reason} The other agents have already trained without that."
+            self.coordinator.reject(name, reason, time.monotonic())
+            return
+        self.job = self.job.with_launcher(request.launcher)
+        write_job_file(self._run_folder, dump_job(self.job))
+        self._recorder.log(relaunch_event(self.job, request))
+        self._set_coordinator(run.is_auto_resumed, ())
+        self._connections.relaunch(self.coordinator.run)
+        self._early_output.restart()
+        self.coordinator.start(time.monotonic())
+
+    def _handle_exits(self) -> None:
+        self._maintain_server()
+        drill = self.job.drill
+        restart_after_s = drill.restart_after_s if drill else self._agents.restart_after_s
+        for ended in self._agents.reap(time.monotonic(), restart_after_s):
+            if ended.start_failure and not self.coordinator.run.has_begun:
+                self.coordinator.run.fail(ended.start_failure)
+            self.coordinator.handle_loss(ended.name, ended.reason, self._now_s())
+        for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
+            if self.coordinator.confirm_loss(name, reason, since_s, self._now_s()):
+                del self._agents.unreachable_agents[name]
+        if self._agents.startup_error and not self.coordinator.run.has_begun:
+            self.coordinator.run.fail(self._agents.startup_error)
+
+    def _maintain_server(self) -> None:
+        """Keep a parameter server running as long as the strategy uses one."""
+        run = self.coordinator.run
+        if (exit_code := self._parameter_server.take_exit_code()) is not None:
+            reason = f"{describe_exit(exit_code)}; see {SERVER}.log"
+            self.coordinator.handle_loss(SERVER, reason, time.monotonic())
+            num_samples = run.progress.ledger.num_samples if isinstance(run, Run) else 0
+            if num_samples > self._parameter_server.samples_at_exit:
+                self._parameter_server.samples_at_exit = num_samples
+                self._parameter_server.starts.record_progress()
+            if not self._parameter_server.starts.record_exit(time.monotonic()):
+                run.fail(
+                    "The parameter server failed several times in a row. Its last exit was: "
+                    f"{reason}."
+                )
+        is_needed = run.membership.server.is_used and not (run.is_done or run.is_ending)
+        if is_needed and self._parameter_server.popen is None:
+            self._parameter_server.start()
+
+    def _inject_drill_fault(self) -> None:
+        """Kill the drill's agent, within a second after the drill's point in the run."""
+        drill, now_s = self.job.drill, time.monotonic()
+        if drill is None or not self.coordinator.run.has_begun:
+            return
+        if self._kill_at_s is None and self.coordinator.run.fraction() >= drill.at:
+            self._kill_at_s = now_s + random.Random(self.job.seed).random()
+        if self._kill_at_s is not None and now_s >= self._kill_at_s:
+            self._kill_at_s = float("inf")
+            self._recorder.log(events.FaultInjected(member=drill.kill, action="kill -9"))
+            self._agents.kill(drill.kill)
+
+    def _send_heartbeats(self) -> None:
+        """Send heartbeats, check which processes are active, and trim their logs."""
+        if time.monotonic() >= self._next_heartbeat_s:
+            self._next_heartbeat_s = time.monotonic() + HEARTBEAT_S
+            mark_alive()
+            trim_logs(self._run_folder)
+            if is_staging(self._run_folder, SAVE_TIMEOUT_S):
+                self.coordinator.run.last_saving_s = time.monotonic()
+            server = {SERVER} if self._parameter_server.is_active() else set()
+            active = self._agents.active_agents() | server
+            self.coordinator.run.membership.record_signs_of_life(active, time.monotonic())
+            self._connections.send_to_all(Heartbeat())
+            # A broken connection may have lost the message.
+            for name, message in self.coordinator.run.membership.unacknowledged():
+                self._connections.send(name, message)
+
+    def _flush(self) -> None:
+        """Write the coordinator's events and checkpoints, and send its messages."""
+        run = self.coordinator.run
+        if self.job.script is not None and not has_trained(run):
+            self._early_output.remove_repeats(run.outbox)
+        self._recorder.record(run.outbox)
+        for kind, fields in run.outbox.events:
+            if kind == "agent" and fields["state"] == "ready":
+                self._agents.apply_throttle(fields["member"])
+        if run.has_begun and not run.membership.missing and not run.is_ending:
+            self._agents.ensure_spares()
+        if run.membership.server.hello is not None:
+            self._control_server.port_forwarder.forward_to_server(
+                run.membership.server.hello.endpoint
+            )
+        for name, message in run.outbox.messages:
+            self._connections.send(name, message)
+        for name in run.outbox.evicted:
+            self._connections.forget(name)
+            if name == SERVER:
+                self._parameter_server.kill()
+            else:
+                self._agents.kill(name)
+        run.outbox.clear()
+
+    def _finish(self) -> int:
+        run, recorder = self.coordinator.run, self._recorder
+        self._flush()
+        saved = recorder.newest_checkpoint()
+        if run.is_model_lost and run.has_begun and not run.stop_reason:
+            origin = saved.name if saved else "its start"
+            recorder.warn(f"{run.failure.removesuffix('.')}. The run continues from {origin}.")
+            self._will_restart = True
+            return EXIT_MODEL_LOST
+        has_begun = run.has_begun or run.is_auto_resumed or self._past_events
+        is_refused = bool(run.failure) and not has_begun
+        results = None if is_refused else self._summary()
+        if results and self._hub.notes:
+            notes = () if results.notes is events.OPTIONAL else results.notes
+            results.notes = [*notes, *self._hub.notes[-MAX_FILE_NOTES:]]
+        end = recorder.finish(run.stop_reason or run.reached_limit(), results, run.failure)
+        if end.exit_code == EXIT_FAILED:
+            print(printable(end.summary["error"]), file=sys.stderr)
+            if run.failure_traceback:
+                print(run.failure_traceback, file=sys.stderr)
+        return EXIT_REFUSED if is_refused else end.exit_code
+
+    def _summary(self) -> events.Summary:
+        if isinstance(self.coordinator, SeparateCoordinator):
+            save_graph(self._run_folder)
+        if not isinstance(self.coordinator, Coordinator):
+            return self.coordinator.run.summary()
+        stored = StoredEvents(self._run_folder / EVENTS_FILE, UNAUDITED_KINDS)
+        counts = audit(chain(stored, self._recorder.unwritten_events()))
+        results = summary(self.coordinator.run)
+        results.notes = summary_notes(self.coordinator.run) or events.OPTIONAL
+        return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
+
+
+def _open_control_server(
+    job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
+) -> tuple[ControlServer, FetchBroker]:
+    """Listen for agents. A restarted coordinator reuses the address and the keys."""
+    is_new_run = not past_events
+    keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
+    admission = Admission.for_run(
+        keys.join_key,
+        run_folder,
+        job.agents.key_minutes,
+        is_new_run=is_new_run,
+        own_names=own_names,
+    )
+    server = ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
+    return server, FetchBroker(server.port_forwarder, keys, admission)
+
+
+def _previous_endpoint(past_events: Iterable[Event]) -> str:
+    """Return the previous coordinator's address, to which agents reconnect."""
+    endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
+    return str(endpoints[-1]) if endpoints else ""
+
+
+def create_coordinator(
+    job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
+) -> Coordinator | SeparateCoordinator | RanksCoordinator:
+    """Create the coordinator for one model, for separate tasks or for real ranks."""
+    num_agents = job.agents.num_requested
+    assert num_agents is not None
+    if not (isinstance(job.task, SeparateSpec) or job.has_real_ranks):
+        coordinator = Coordinator(job, num_agents, resume, past_events)
+        if job.task is not None:
+            best = best_metric_of(job.best, job.task.scores)
+            coordinator.run.results.best_value = known_value(run_folder, best)
+        return coordinator
+    if past_events and (saved := checkpoint.newest_checkpoint(run_folder)):
+        newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
+        resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
+    if not job.has_real_ranks:
+        return SeparateCoordinator(job, num_agents, resume, past_events)
+    ranks = RanksCoordinator(job, num_agents, resume, past_events)
+    ranks.run.first_step_unix_s = first_step_s(run_folder)
+    ranks.run.is_resumed |= ranks.run.first_step_unix_s is not None
+    return ranks
+
+
+def create_agents(
+    job: Job,
+    run_folder: Path,
+    endpoint: str,
+    launcher_pid: int,
+    log: events.Log,
+    fork_server: ForkServer | None = None,
+) -> AgentSupervisor:
+    """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
+    if job.engine.kind == "ray":
+        return RayAgents(run_folder, endpoint, log)
+    return LocalAgents(job, run_folder, endpoint, launcher_pid, fork_server=fork_server)
+
+
+def name_script_logs(job: Job, run_folder: Path) -> str:
+    """Say where the scripts of all agents but the first print, or return ""."""
+    is_local = job.script is not None and job.engine.kind == "local"
+    if not (others := local_agent_names(job)[1:] if is_local else []):
+        return ""
+    logs = " to ".join(dict.fromkeys(f"{name}.log" for name in (others[0], others[-1])))
+    return f"the other agents print to {run_folder / logs}"
+
+
+def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: bool) -> events.Run:
+    event = events.Run(
+        agents=run.num_agents,
+        batch=run.job.batch if run.job.script is None else None,  # its loader chooses it
+        strategy=run.job.strategy,
+        until=run.job.until,
+        endpoint=endpoint,
+        cores=granted_cores(),
+        memory_bytes=memory_available_bytes(),
+        logs=name_script_logs(run.job, run_folder),
+    )
+    if run.is_auto_resumed and not has_checkpoint:
+        event.resumed_from, event.resumed_round = "its start", 0
+    return event
+
+
+def main(
+    run_folder: str,
+    launcher_pid: str,
+    resume: str = "",
+    restart_mode: str = "",
+    fork_server: str = "",
+) -> int:
+    """Run the coordinator of a run, and return its exit code.
+
+    `restart_mode` is "take over" after another coordinator has died. It is "restart" after all
+    agents that held the model were lost, and the run then continues from its last checkpoint.
+    """
+    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # this signal saves the state first
+    process = None
+    try:
+        has_checkpoint = resume and not resumes_without_checkpoint(Path(resume))
+        start_checkpoint, skipped_warning = (
+            checkpoint.load_resumable(Path(resume)) if has_checkpoint else (None, "")
+        )
+        log = Path(run_folder) / EVENTS_FILE
+        past_events = StoredEvents(log, UNREPLAYED_KINDS) if restart_mode else ()
+        process = CoordinatorProcess(
+            Path(run_folder),
+            int(launcher_pid),
+            start_checkpoint,
+            past_events,
+            after_model_loss=restart_mode == "restart",
+            fork_server=ForkServer.from_argument(fork_server) if fork_server else None,
+        )
+        process.skipped_warning = skipped_warning
+        process.watch_launcher(int(launcher_pid))
+        return process.serve()
+    except CoterieError as error:
+        print(error, file=sys.stderr)
+        has_begun = restart_mode or (process and process.coordinator.run.has_begun)
+        return EXIT_FAILED if has_begun else EXIT_REFUSED
+
+
+if __name__ == "__main__":
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    gc.freeze()  # Collecting the imported modules would delay the exit.
+    sys.exit(main(*sys.argv[1:]))

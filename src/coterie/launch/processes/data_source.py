@@ -1,0 +1,109 @@
+"""The process that loads a job's data and responds to requests for its samples.
+
+It runs as `python -m coterie.launch.processes.data_source JOB_FILE PID`, where PID is the
+coordinator.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import signal
+import sys
+import traceback
+from typing import IO, NoReturn
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.config.job import Job, load_job
+from coterie.errors import quoted
+from coterie.machine.parent_process import die_with_parent
+from coterie.scripts.user_loop.api import current_agent
+from coterie.scripts.user_loop.main_module import as_main
+from coterie.scripts.user_loop.state.script_seeds import ScriptSeeds
+from coterie.tasks.building.kinds import load_task_data
+from coterie.tasks.datasets.passes import get_rng_states, set_rng_states
+from coterie.tasks.sharing.codec import decode
+from coterie.tasks.sharing.loading import LoadedData, Read, loading_with
+from coterie.tasks.sharing.source import SampleSource
+from coterie.transport.fetch.source_pipe import read_message, write_message
+
+TOO_LATE = (
+    "Move every call of `coterie.shared_dataset` before `coterie.join()`, `init_process_group()` "
+    "and any training."
+)
+
+
+class _TrainingBegan(BaseException):
+    """Ends a script, even if it catches exceptions."""
+
+
+class SourceServer:
+    """Responds to the requests in a pipe."""
+
+    def __init__(self, requests: IO[bytes], responses: IO[bytes]) -> None:
+        self.source, self._requests, self._responses = SampleSource(), requests, responses
+        self._request: bytes | None = None  # received, but not yet responded to
+
+    def serve(self, is_complete: bool) -> None:
+        """Serve until data is requested that may still be loaded, or exit once the pipe closes."""
+        if self._request is None:
+            write_message(self._responses, b"")  # The coordinator waits for this message.
+            self._request = read_message(self._requests)
+        while self._request is not None:
+            if not is_complete and decode(self._request)["key"] not in self.source.descriptions:
+                return
+            write_message(self._responses, self.source.respond(self._request))
+            self._request = read_message(self._requests)
+        os._exit(0)
+
+    def load_and_serve(self, key: str, read: Read) -> LoadedData:
+        """Pause a script after it has created a dataset, until an agent needs a later one."""
+        data, states = self.source.load(key, read), get_rng_states()
+        self.serve(is_complete=False)
+        set_rng_states(states)
+        return data
+
+
+def _run_script(job: Job, server: SourceServer) -> None:
+    def stop(*_: object) -> NoReturn:
+        raise _TrainingBegan
+
+    assert job.script is not None
+    current_agent.set(stop)
+    register_optimizer_step_pre_hook(stop)
+    path, seeds = job.script.locate(job.root), ScriptSeeds(job.seed, "")
+    with as_main(path, job.script.args), seeds.common(), loading_with(server.load_and_serve):
+        runpy.run_path(str(path), run_name="__main__")
+
+
+def main(job_file: str, coordinator_pid: str) -> None:
+    """Load the data, and serve it until the coordinator ends."""
+    die_with_parent(int(coordinator_pid))
+    for number in (signal.SIGINT, signal.SIGTERM):  # Agents need samples for their last steps.
+        signal.signal(number, lambda *_: None)
+    server = SourceServer(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # The user's code must not touch the pipes.
+    os.dup2(2, 1)
+    torch.set_flush_denormal(True)  # as agents do
+    inherit_backup_models()
+    job = load_job(job_file)
+    try:
+        if job.script is None:
+            with loading_with(server.source.load):
+                load_task_data(job)
+        else:
+            _run_script(job, server)
+    except _TrainingBegan:
+        server.source.failure = TOO_LATE
+    except (Exception, SystemExit) as error:
+        traceback.print_exc()
+        remedy = f" {TOO_LATE}" if job.script else ""
+        server.source.failure = f"{quoted(error).rstrip('.')}.{remedy}"
+    server.serve(is_complete=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,1 @@
+"""Coordinates a run of stages, which trains a split model or does post-training."""

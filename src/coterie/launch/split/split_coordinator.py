@@ -1,0 +1,224 @@
+"""Gathers the agents of a split model, runs its training loop, and responds to requests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from threading import Event
+
+from coterie.config.job import Job, load_job
+from coterie.coordinator.files.backup import BackupProvider
+from coterie.coordinator.files.offer import RunOffer
+from coterie.coordinator.progress_watch import ProgressWatch
+from coterie.engines.processes.local_processes import local_agent_names
+from coterie.engines.ray.remote_agents import RayAgents
+from coterie.errors import CoterieError, JobError
+from coterie.launch.split.split_restart import BeforeCrash
+from coterie.launch.split.split_run import SplitLoop
+from coterie.launch.split.split_stalls import SplitStalls
+from coterie.launch.start.run_keys import load_or_make_keys, remove_keys
+from coterie.llm.post_training.user_process import RewardError
+from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.folder.liveness import mark_alive
+from coterie.runs.folder.run_folder import RunRefused
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import EventCallback
+from coterie.runs.log.process_logs import trim_logs
+from coterie.runs.recorder import REQUEST_INTERVAL_S, RunEnd, RunRecorder
+from coterie.stages.open_pool import PoolSettings, open_pool
+from coterie.stages.pool import AgentPool, StageFailed
+from coterie.stages.training.task import split_task_type
+from coterie.tracebacks import split_traceback, traceback_of
+from coterie.transport.control.admission import OWN_KEY_FILE
+from coterie.transport.control.keys import JoinKey
+
+REJOIN_TIMEOUT_S = 60.0  # After a crash, the run then continues with the agents that it has.
+
+
+def train_split(
+    run_folder: Path,
+    resume: Path | None,
+    has_crashed: bool = False,
+    show: EventCallback = lambda event: None,
+) -> RunEnd:
+    """Train a run folder's job until a limit is reached. Raise RunRefused if it cannot begin."""
+    job = load_job(run_folder / "job.yaml")
+    with RunRecorder(run_folder, job, show) as run:
+        before_crash = None
+        if has_crashed:
+            before_crash = BeforeCrash.read(StoredEvents(run_folder / EVENTS_FILE))
+            run.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
+        try:
+            loop = SplitLoop(job, split_task_type(job)(job), run, resume, before_crash)
+        except CoterieError as error:
+            raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
+        coordinator = _Coordinator(job, run, loop)
+        previous_handler = signal.signal(GRACEFUL_STOP_SIGNAL, lambda *_: coordinator.stop())
+        # The coordinator's own loop calls the user's dataset.
+        watch = ProgressWatch(run, "the coordinator", loop.save_snapshot, Event())
+        try:
+            return watch.call(lambda: asyncio.run(coordinator.run()))
+        finally:
+            coordinator.close()
+            signal.signal(GRACEFUL_STOP_SIGNAL, previous_handler)
+
+
+class _Coordinator:
+    """Opens the pool of agents, and responds to requests while the training loop awaits them."""
+
+    def __init__(self, job: Job, run: RunRecorder, loop: SplitLoop) -> None:
+        self._job, self._run, self._loop = job, run, loop
+        self._pool: AgentPool | None = None
+        self._ray: RayAgents | None = None
+        self._backup = BackupProvider(job, run.folder, run.log) if job.backup_on else None
+        self._offer = RunOffer.of_split_run(job)
+        self._joins = Counter[str]()
+
+    def stop(self) -> None:
+        self._run.is_interrupted = True
+
+    def close(self) -> None:
+        if self._ray:
+            self._ray.close()
+        remove_keys(self._run.folder)
+
+    async def run(self) -> RunEnd:
+        run, training, failure = self._run, asyncio.create_task(self._train()), ""
+        stalls = SplitStalls(run)
+        while not training.done():
+            mark_alive()
+            run.poll_requests()
+            run.log_written()
+            trim_logs(run.folder)
+            if self._backup and self._loop.has_begun:
+                self._backup.tick()
+            failure = self._check_ray()
+            if failure or (run.is_interrupted and not self._loop.can_save):
+                break
+            is_training = self._loop.has_begun and not self._loop.has_ended
+            if self._pool and is_training and stalls.check(self._pool, self._loop.num_steps):
+                break
+            await asyncio.wait([training], timeout=REQUEST_INTERVAL_S)
+        training.cancel()
+        try:
+            return await training
+        except asyncio.CancelledError:
+            self._loop.save_snapshot()
+            return self._fail(JobError(failure)) if failure else run.finish(INTERRUPTED)
+        except CoterieError as error:
+            return self._fail(error)
+        except Exception:
+            self._loop.save_snapshot()
+            raise
+
+    def _check_ray(self) -> str:
+        """Log Ray's reports, and return the reason if its agents cannot start.
+
+        The pool itself notices a lost agent, whose connection can outlive Ray on its node.
+        """
+        if self._ray is None:
+            return ""
+        failure = ""
+        for ended in self._ray.reap(time.monotonic(), self._ray.restart_after_s):
+            if not self._loop.has_ended:
+                self._run.log(events.Placed(text=f"{ended.name} {ended.reason}"))
+            failure = failure or ended.start_failure
+        has_begun = self._loop.has_begun or self._loop.before_crash
+        return "" if has_begun else failure or self._ray.startup_error
+
+    def _fail(self, error: CoterieError) -> RunEnd:
+        text, traceback = (
+            split_traceback(str(error)) if isinstance(error, RewardError) else (str(error), "")
+        )
+        if isinstance(error, StageFailed) and error.is_out_of_memory:
+            text = (
+                f"{error.name} ran out of memory, even with recomputation and one sample at a "
+                "time. Use shorter samples, add an agent, or lower its --memory to give it less."
+            )
+        self._loop.save_snapshot()
+        end = self._run.fail(text)
+        if not self._loop.has_begun:
+            raise RunRefused(text) from None
+        return RunEnd(
+            end.exit_code, {**end.summary, "error": f"{end.summary['error']}\n{traceback}".strip()}
+        )
+
+    async def _train(self) -> RunEnd:
+        job, before_crash = self._job, self._loop.before_crash
+        settings = PoolSettings(
+            local_names=local_agent_names(job) if job.engine.kind == "local" else (),
+            memory_bytes=job.agents.memory,
+            root=Path(job.root),
+            service="train",
+            log_folder=self._run.folder,
+            speeds=job.agents.speeds,
+            job=job,
+            listen=before_crash.endpoint if before_crash else job.listen,
+            files=self._offer,
+            keys=load_or_make_keys(self._run.folder, before_crash is None, job.given_keys),
+            on_listen=self._on_listen,
+            offer={"trains": True},
+            backup=self._backup,
+        )
+        async with open_pool(settings, self._on_change) as pool:
+            self._pool = pool
+            for name in pool.agents:
+                self._on_change(name, "joined", "")
+            await self._wait_for_agents(pool)
+            await self._loop.train(pool)
+            if self._backup:
+                self._run.log_written(wait=True)
+                self._backup.tick()
+                self._backup.finish()
+        return self._loop.finish(num_rejoined=self._joins.total() - len(self._joins))
+
+    def _on_listen(self, endpoint: str, key: JoinKey) -> None:
+        self._loop.log_start(endpoint, self._offer.describe() if self._job.agents.remote else ())
+        if self._job.engine.kind == "ray":
+            key.write(self._run.folder / OWN_KEY_FILE)
+            self._ray = RayAgents(self._run.folder, endpoint, self._run.log)
+            self._ray.start()  # After a crash, it adopts the agents that still run.
+
+    async def _wait_for_agents(self, pool: AgentPool) -> None:
+        agents, before_crash = self._job.agents, self._loop.before_crash
+        num_awaited = before_crash.num_agents if before_crash else agents.num_requested
+        assert num_awaited is not None
+        if len(pool.agents) >= num_awaited:
+            return
+        began_s = time.monotonic()
+        try:
+            async with asyncio.timeout(REJOIN_TIMEOUT_S if before_crash else agents.join_timeout_s):
+                while (num_joined := len(pool.agents)) < num_awaited:
+                    count = f"The run has {num_joined} of its {num_awaited} agents."
+                    self._log_waiting(f"Waiting for machines to join. {count}", began_s)
+                    await pool.wait_for(num_joined + 1)
+        except TimeoutError:
+            if before_crash:
+                self._log_waiting("The run continues without the others.", began_s, is_over=True)
+                return
+            advice = "Check `ray status`" if self._ray else "Start the others with `coterie join`"
+            raise JobError(
+                f"Only {len(pool.agents)} of {num_awaited} agents joined within "
+                f"{agents.join_timeout_s:g} s. {advice}, or raise `agents.join_timeout_s`."
+            ) from None
+        self._log_waiting("All agents have joined.", began_s, is_over=True)
+
+    def _log_waiting(self, text: str, began_s: float, is_over: bool = False) -> None:
+        seconds = time.monotonic() - began_s
+        self._run.log(events.Waiting(members=[], over=is_over, seconds=seconds, text=text))
+
+    def _on_change(self, name: str, state: str, reason: str) -> None:
+        event = events.Agent(member=name, state=state, reason=reason or events.OPTIONAL)
+        if state == "joined":
+            if self._pool is None:  # It is logged with its process ID once the pool is open.
+                return
+            self._joins[name] += 1
+            event.pid = self._pool.agents[name].pid or events.OPTIONAL
+        self._run.log(event)

@@ -1,0 +1,49 @@
+"""The coordinator's process of a split model, which `coordinator_supervisor` keeps running."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from coterie.agents.files.from_pretrained import inherit_backup_models
+from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
+from coterie.launch.start.coordinator_supervisor import ERROR_HEADING
+from coterie.machine.child_process import EXIT_INTERRUPTED
+from coterie.machine.parent_process import die_with_parent
+from coterie.machine.signals import GRACEFUL_STOP_SIGNAL
+from coterie.machine.torch_import import import_torch
+from coterie.runs.folder.liveness import clear_mark
+from coterie.runs.folder.run_folder import RunRefused
+
+
+def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
+    """Coordinate a run, and return its exit code."""
+    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # This signal saves the state first.
+    signal.signal(signal.SIGINT, _abort)
+    os.dup2(2, 1)  # What the user's code prints goes to the coordinator's log.
+    clear_mark()  # After a crash, loading the data again must not count as silence.
+    try:
+        import_torch()
+        inherit_backup_models()
+        from coterie.launch.split.split_coordinator import train_split
+
+        end = train_split(Path(run_folder), Path(resume) if resume else None, bool(restart_mode))
+        exit_code, failure = end.exit_code, end.summary.get("error", "")
+    except CoterieError as error:
+        is_refused = isinstance(error, RunRefused) and not restart_mode
+        exit_code, failure = EXIT_REFUSED if is_refused else EXIT_FAILED, str(error)
+    except KeyboardInterrupt:
+        return EXIT_INTERRUPTED
+    if failure:
+        print("", ERROR_HEADING, failure, sep="\n", flush=True)
+    return exit_code
+
+
+def _abort(number: int, frame: object) -> None:
+    raise KeyboardInterrupt  # The handler of asyncio would wait for a blocking call to return.
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

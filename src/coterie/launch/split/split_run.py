@@ -1,0 +1,317 @@
+"""The training loop of a split model, which takes the same steps as a run on one device."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain, starmap
+from pathlib import Path
+from typing import Any
+
+from coterie.config.best_metric import best_metric_of
+from coterie.config.job import Job
+from coterie.errors import CheckpointError, NonFiniteError
+from coterie.launch.split.split_restart import BeforeCrash
+from coterie.llm.post_training.user_process import RewardError
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.best_weights import BestScore, worse_than_base_warning
+from coterie.runs.checkpoints.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoints.checkpoint_writer import CheckpointData
+from coterie.runs.epoch_record import EpochRecord
+from coterie.runs.folder.find_run import EVENTS_FILE
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.log import events
+from coterie.runs.log.audit import audit
+from coterie.runs.log.event_log import StoredEvents
+from coterie.runs.log.event_text import metrics_of, numbers_of
+from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.stages.pool import AgentPool
+from coterie.stages.training.feed import Feed, FeedContext, Interrupted, feed_of
+from coterie.stages.training.learner import SplitLearner, Step
+from coterie.stages.training.placement import Placement
+from coterie.stages.training.schedule import HyperparameterSchedule
+from coterie.stages.training.task import SplitTask, optimizer_factory
+from coterie.tasks.datasets.columns import row_order_checksum
+from coterie.tasks.datasets.data_signature import describe_data
+from coterie.training.optimizer_state import learning_rate_of
+from coterie.training.sample_order import sample_order_of, shuffle_fingerprint
+from coterie.training.shard_optimizer import check_per_parameter, hyperparameters
+from coterie.training.sharded_state import ShardedState
+
+ALL_STAGES = "stages"  # Events name this in place of an agent.
+
+
+class SplitLoop:
+    """Goes through the epochs of a job, and evaluates and saves the model."""
+
+    _placement: Placement
+    _learner: SplitLearner
+    _feed: Feed
+
+    def __init__(
+        self,
+        job: Job,
+        task: SplitTask,
+        run: RunRecorder,
+        resume: Path | None,
+        before_crash: BeforeCrash | None = None,
+    ) -> None:
+        self.before_crash = before_crash
+        self._job, self._task, self._run = job, task, run
+        spent_s = before_crash.elapsed_s if before_crash else 0.0
+        self._record = EpochRecord(job, task.data.num_train, ALL_STAGES, spent_s)
+        self._optimizer_values = check_per_parameter(optimizer_factory(job), task.layout)
+        self._schedule = HyperparameterSchedule(job, task.layout)
+        self._order_digest = shuffle_fingerprint(job.seed) ^ row_order_checksum(task.data)
+        self._unsaved: tuple[ShardedState, dict[str, Any]] | None = None  # a snapshot and its meta
+        self._resumed: LoadedCheckpoint | None = None
+        self._skipped_warning = ""  # why a newer checkpoint was skipped
+        self._resumed_state = self._restore(resume) if resume else None
+        self._snapshot_error = ""
+        self._remaining_s = math.inf
+        self.has_begun = self.has_ended = False
+
+    def _restore(self, resume: Path) -> ShardedState:
+        self._resumed, self._skipped_warning = checkpoint.load_resumable(resume, reads_files=False)
+        checkpoint.check_layout(self._task.layout, self._resumed.meta)
+        self._record.restore(self._resumed.meta)
+        if self.before_crash:  # The run may have reached its goal just before the crash.
+            self._record.metrics = numbers_of(self._resumed.meta, "metrics")
+        state = ShardedState.open(self._resumed.folder)
+        self._schedule.restore(state.trainer)
+        return state
+
+    @property
+    def num_steps(self) -> int:
+        """The steps of the whole run."""
+        return self._record.num_steps
+
+    @property
+    def can_save(self) -> bool:
+        """Whether the current state can be saved without waiting for agents to load it."""
+        return self.has_begun and self._learner.is_ready
+
+    async def train(self, pool: AgentPool) -> None:
+        """Train on the agents of a pool until a limit is reached, and save the result."""
+        run, task = self._run, self._task
+
+        def new_learner(state: ShardedState | None = None) -> SplitLearner:
+            return SplitLearner(task, self._placement, run.folder, run.log, state)
+
+        context = FeedContext(pool, run.log, lambda: run.is_interrupted, new_learner)
+        self._feed = feed_of(task, context)
+        work = replace(task.work, optimizer_values=self._optimizer_values)
+        agents, engine = self._job.agents, self._job.engine
+        can_grow = agents.remote > 0 or (engine.kind == "ray" and engine.most != agents.local)
+        can_grow = can_grow or bool(self.before_crash)
+        self._placement = Placement(pool, task, work, run.log, can_grow, self._feed.narrow)
+        # The state's files take disk space for as long as they are open.
+        self._learner, self._resumed_state = new_learner(self._resumed_state), None
+        try:
+            await self._feed.prepare()
+            await self._learner.prepare()
+            await self._feed.begin(self._learner, self._record.num_steps, self._later_batches())
+            with suppress(Interrupted):
+                await self._train_and_evaluate()
+        except (NonFiniteError, RewardError):
+            await self._snapshot()
+            raise
+        finally:
+            await self._feed.close()
+        await self._snapshot()
+        self.save_snapshot()
+        await self._placement.report.measure_memory()
+        self._log_progress()
+        self.has_ended = True
+
+    async def _train_and_evaluate(self) -> None:
+        self.has_begun = True
+        self._run.start_clock()
+        self._log_progress()
+        try:
+            if self._feed.evaluate_every and not self._record.num_steps:
+                await self._evaluate()
+            while not self._stop_reason():
+                await self._train_epoch()
+        finally:
+            await self._learner.abandon_snapshot()
+        if not (self._record.is_evaluated or self._run.is_interrupted):
+            await self._evaluate()
+        if self._feed.evaluate_every and (text := worse_than_base_warning(self._all_scores())):
+            self._run.warn(text)
+
+    def _all_scores(self) -> list[BestScore]:
+        """Return the score of each evaluation in the log, including those before a resume."""
+        assert self._job.task is not None
+        metric = best_metric_of(self._job.best, self._job.task.scores)
+        return [
+            BestScore.of(metrics_of(each), metric, each["steps"], each["epochs"])
+            for each in self._logged_events()
+            if each["kind"] == "scores"
+        ]
+
+    def _later_batches(self) -> Iterator[Sequence[int]]:
+        """Return the indices of all further steps, whatever limit ends the run."""
+        order = sample_order_of(self._task.data, self._job.seed)
+        return chain.from_iterable(starmap(order.batches, self._record.later_leases()))
+
+    async def _train_epoch(self) -> None:
+        record, order = self._record, sample_order_of(self._task.data, self._job.seed)
+        lease = record.begin_epoch()
+        self._schedule.begin_epoch(record.data_epoch)
+        for indices in order.batches(record.data_epoch, lease):
+            await self._step(indices)
+            if record.is_epoch_complete:
+                await self._end_epoch()
+            every = self._feed.evaluate_every
+            if every and record.num_steps % every == 0 and not self._run.is_interrupted:
+                await self._evaluate()
+            if self._stop_reason():
+                return
+            await self._between_steps()
+
+    async def _step(self, indices: Sequence[int]) -> None:
+        number, groups = self._record.num_steps + 1, hyperparameters(self._schedule.optimizer)
+        samples = await self._feed.samples(self._learner, indices)
+        loss = await self._learner.step(Step(number, samples, groups, self._job.seed))
+        self._schedule.end_step()
+        self._record.add_step(number, len(indices), loss)
+        await self._feed.end_step(self._learner)
+        if self._run.is_progress_due():
+            self._log_progress()
+
+    async def _end_epoch(self) -> None:
+        self._log_committed()
+        epoch = self._record.end_epoch()
+        self._run.log(epoch if self._feed.has_telling_loss else replace(epoch, loss=None))
+        self._schedule.begin_epoch(epoch.data_epoch + 1, epoch.loss)
+        is_due = self._record.is_evaluation_due and not self._feed.evaluate_every
+        if is_due and not self._run.is_interrupted:
+            await self._evaluate()
+
+    async def _between_steps(self) -> None:
+        learner, is_due = self._learner, self._run.is_checkpoint_due()
+        cause, num_losses = self._placement.reason_to_move(), learner.num_losses
+        if cause or (is_due and self._run.is_save_requested):
+            await self._try_snapshot()
+            if is_due:
+                self.save_snapshot()
+        elif (is_due or learner.is_snapshot_due) and not learner.is_taking_snapshot:
+            self._begin_snapshot(is_checkpoint=is_due)
+        if cause and learner.num_losses == num_losses:  # A loss has already led to a new plan.
+            learner.split_again(cause)
+        else:
+            self._placement.check_balance(learner.snapshot_s, self._remaining_s)
+
+    async def _evaluate(self) -> None:
+        state = await self._try_snapshot()  # A failed evaluation then loses no training.
+        record, began_s = self._record, time.monotonic()
+        metrics = await self._feed.evaluate(self._learner)
+        self._run.log(record.add_evaluation(metrics, time.monotonic() - began_s))
+        if state is None or (self._feed.evaluate_every and not record.num_steps):
+            return  # The base model is only the baseline, even if later weights score the same.
+        if best := self._run.new_best(metrics, record.num_steps, record.epochs_done):
+            self._run.save_best(state.weights_file(best.to_metadata()))
+
+    def _stop_reason(self) -> str:
+        if self._run.is_interrupted:
+            return INTERRUPTED
+        return self._record.reached_limit(self._run.elapsed_s)
+
+    # -- checkpoints ------------------------------------------------------------------------------
+
+    async def _try_snapshot(self) -> ShardedState | None:
+        """Take a snapshot, or warn if the disk is full, which does not stop training."""
+        try:
+            return await self._snapshot()
+        except CheckpointError as error:
+            self._warn_once(error)
+            return None
+
+    def _warn_once(self, error: CheckpointError) -> None:
+        if str(error) != self._snapshot_error:
+            self._snapshot_error = str(error)
+            self._run.warn(self._snapshot_error)
+
+    async def _snapshot(self) -> ShardedState:
+        state = replace(await self._learner.snapshot(), trainer=self._schedule.state())
+        self._unsaved = state, self._commit()
+        return state
+
+    def _begin_snapshot(self, is_checkpoint: bool) -> None:
+        """Take a snapshot in the background, with the schedule and the counts of this step."""
+        trainer, meta = self._schedule.state(), self._commit()
+
+        def keep(state: ShardedState) -> None:
+            self._unsaved = replace(state, trainer=trainer), meta
+            # A request that has arrived in the meantime must get the newest step.
+            if is_checkpoint and not self._run.is_save_requested:
+                self.save_snapshot()
+
+        self._learner.begin_snapshot(keep, self._warn_once)
+
+    def _commit(self) -> dict[str, Any]:
+        """Log the samples so far, and return the metadata for a checkpoint of this step."""
+        self._log_committed()
+        return self._record.checkpoint_meta(self._task.layout, self._order_digest)
+
+    def save_snapshot(self) -> None:
+        """Write the last snapshot as a checkpoint, which needs no agents."""
+        if self._unsaved is not None:
+            (state, meta), self._unsaved = self._unsaved, None
+            pause_s = self._learner.snapshot_pause_s
+            self._run.save(CheckpointData(meta["num_steps"], state.files(), meta, pause_s))
+            # A transfer in the background still loads the links, so it must stay as rare.
+            self._run.save_cost_s = self._learner.snapshot_s
+
+    # -- events -----------------------------------------------------------------------------------
+
+    def log_start(self, endpoint: str, offers: Sequence[str] = ()) -> None:
+        """Log the start of the run, with the address at which other machines can join."""
+        run, job, resumed = self._run, self._job, self._resumed
+        start = replace(self._record.start_event(job.strategy), endpoint=endpoint)
+        start.offers = offers or events.OPTIONAL
+        if self.before_crash and resumed is None:
+            start.resumed_from, start.resumed_round = "its start", 0
+        run.start(start, resumed, self._skipped_warning)
+        if self.before_crash:
+            origin = "its last checkpoint" if resumed else "its start"
+            run.warn(f"The coordinator was killed and restarted. The run continues from {origin}.")
+        run.log(events.ModelSignature(**describe_data(self._task.data).model_dump()))
+        meta = resumed.meta if resumed else {}
+        changed = checkpoint.changed_order_warning(self._order_digest, meta)
+        for text in filter(None, (changed, *self._task.warnings)):
+            run.warn(text)
+
+    def _logged_events(self) -> Iterator[dict[str, Any]]:
+        return chain(StoredEvents(self._run.folder / EVENTS_FILE), self._run.unwritten_events())
+
+    def _log_committed(self) -> None:
+        if committed := self._record.commit():
+            self._run.log(committed)
+
+    def _log_progress(self) -> None:
+        learning_rate = learning_rate_of(self._schedule.optimizer)
+        progress = self._record.progress(self._run.elapsed_s, learning_rate)
+        self._run.log(progress if self._feed.has_telling_loss else replace(progress, loss=None))
+        self._remaining_s = math.inf if progress.eta_s is None else progress.eta_s
+
+    def finish(self, num_rejoined: int) -> RunEnd:
+        """Wait for the last checkpoint, and log the summary."""
+        report, learner, seconds = self._placement.report, self._learner, self._run.elapsed_s
+        self._run.log_written(wait=True)
+        report.end_plan()
+        plan, counts = self._placement.plan, audit(self._logged_events())
+        summary = replace(
+            self._record.summary(seconds, report.strategy, report.shares),
+            reasons=list(plan.reasons) if plan else [],
+            kills_survived=learner.num_losses + (self.before_crash or BeforeCrash()).num_lost,
+            rejoined=num_rejoined,
+            pause_s=learner.longest_pause_s or None,
+            samples_lost=counts.num_lost,
+            samples_repeated=counts.num_repeated,
+        )
+        return self._run.finish(self._stop_reason(), summary)

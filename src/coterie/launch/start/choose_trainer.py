@@ -1,0 +1,314 @@
+"""Starts a run: checks the job, opens its folder, and trains in this process or in several."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import date
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+from coterie.agents.files.from_pretrained import using_backup_models
+from coterie.config.installed import check_installed
+from coterie.config.job import Job, Script, load_job, parse_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.named_code import check_named_code
+from coterie.config.overrides import with_overrides
+from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
+from coterie.config.support import unsupported
+from coterie.config.task_specs import SeparateSpec
+from coterie.data.pretrained.base_model import pinned
+from coterie.engines.processes.local_processes import local_agent_names
+from coterie.engines.ray.cluster_probe import resolve_ray_job
+from coterie.errors import EXIT_FAILED, CoterieError, JobError
+from coterie.launch.result import RunResult
+from coterie.launch.split.split_choice import is_split
+from coterie.launch.start.coordinator_supervisor import supervise_run
+from coterie.launch.start.early_imports import fork_server_for, stop_fork_server
+from coterie.launch.start.script_mode import pin_script_mode
+from coterie.machine.devices import announce_device, may_use_gpu, visible_gpus
+from coterie.machine.memory_limit import limit_environment
+from coterie.machine.terminal import outliving_terminal
+from coterie.machine.torch_import import import_torch, reuse_freed_memory
+from coterie.planner.deterministic import check_deterministic
+from coterie.planner.exact import check_exact
+from coterie.runs.checkpoints import checkpoint
+from coterie.runs.checkpoints.manifest import read_meta
+from coterie.runs.folder.backup_job import portable_job
+from coterie.runs.folder.run_folder import (
+    ResumePoint,
+    RunRefused,
+    find_resume_point,
+    open_run_folder,
+)
+from coterie.runs.log.event_text import EventCallback
+from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.runs.tracker_processes import TrackerProcesses
+from coterie.sync.parser import parse
+from coterie.tracebacks import is_of_user_code, traceback_of
+from coterie.transport.control.admission import to_agent_name
+
+if TYPE_CHECKING:
+    from coterie.launch.in_process.single_device import SingleDeviceRun
+    from coterie.training.learner import LearnerSetup
+
+SCRIPT_START_TIMEOUT_S = 300.0  # a script first imports its modules and loads its data
+MODEL_LOAD_TIMEOUT_S = 900.0  # an agent may first have to download a language model
+Setups = Mapping[str, "LearnerSetup"]  # by task
+
+
+@outliving_terminal()
+def launch(
+    job: Job, runs: Path, resume: Path | None, show: EventCallback, setups: Setups | None = None
+) -> RunResult:
+    """Run a job in a new folder under `runs`, or resume the run or checkpoint at `resume`.
+
+    `setups` are tasks that are already built, for a job that trains in this process. Bad input
+    raises a CoterieError and leaves no folder behind.
+    """
+    if job.federation is not None:
+        raise JobError(unsupported("federation/train"))
+    _announce_device(job)
+    job = _resolve_auto_values(job)
+    _check_backup(job)
+    check_named_code(job)
+    check_installed(job)
+    resume_point = find_resume_point(job, resume)
+    checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
+    job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
+    job = pin_script_mode(job, _resumed_meta(resume, checkpoint_folder))
+    setups = setups and with_space_versions(setups, job)
+    has_shards = is_split(job, checkpoint_folder)
+    with (
+        open_run_folder(job, runs, resume) as run_folder,
+        using_backup_models(run_folder),
+        closing(TrackerProcesses(run_folder, job.track)) as trackers,
+    ):
+        if has_shards:
+            stop_fork_server()
+            return supervise_run(run_folder, resume, trackers.watching(show), is_split=True)
+        if not is_in_process(job):
+            with fork_server_for(job) as server:
+                return supervise_run(run_folder, resume, trackers.watching(show), server)
+        stop_fork_server()
+        import_torch()
+        train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
+        with _memory_limit(job.agents.memory), RunRecorder(run_folder, job, show) as run:
+            return RunResult(run_folder, *train(job, run, resume_point, setups))
+
+
+def _resumed_meta(resume: Path | None, checkpoint_folder: Path | None) -> Mapping[str, Any]:
+    if checkpoint_folder is not None:
+        return read_meta(checkpoint_folder)[1]
+    if resume is None:
+        return {}
+    return {"job": load_job(resume / "job.yaml").model_dump(by_alias=True), "has_real_ranks": True}
+
+
+def _announce_device(job: Job) -> None:
+    if job.engine.kind != "local":
+        return
+    is_alone = job.agents.local in ("auto", 1) and not job.agents.remote and job.script is None
+    if is_alone and may_use_gpu():  # It probably trains here, so no child needs to ask PyTorch.
+        import_torch("coterie.machine.torch_device")
+    announce_device(num_agents=None if job.agents.local == "auto" else job.agents.local)
+
+
+def _check_backup(job: Job) -> None:
+    """Refuse a backup that no other machine could keep or resume."""
+    if job.backup_on is None:
+        return
+    if job.backup_on in local_agent_names(job) or to_agent_name(job.backup_on) != job.backup_on:
+        raise JobError(
+            f"`backup_on` is {job.backup_on!r}, but no other machine can join with that name. Use "
+            "the other machine's host name, or the --name with which it joins."
+        )
+    if is_in_process(job):
+        raise JobError(
+            f"{job.backup_on} cannot keep a backup, because no other machine can join this run. "
+            "Add --invite, or remove `backup_on`."
+        )
+    portable_job(job, job.root, {})
+
+
+@contextmanager
+def _memory_limit(limit_bytes: int | None) -> Iterator[None]:
+    """Apply an agent's memory limit to this process until the block ends."""
+    variables = limit_environment(limit_bytes)
+    earlier = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(earlier)
+
+
+def is_in_process(job: Job) -> bool:
+    """Return whether a job trains in this process: with one local agent and no script."""
+    is_single = job.agents.num_requested == 1 and job.agents.remote == 0 and job.script is None
+    return is_single and job.engine.kind == "local"
+
+
+def script_job(
+    path: Path, args: Sequence[str], settings: Mapping[str, Any], overrides: Sequence[str] = ()
+) -> Job:
+    """Return the job that runs a script, with `settings` and then `a.b=value` overrides.
+
+    >>> job = script_job(Path(__file__), ["--lr", "0.1"], {"agents": 3})
+    >>> job.name, job.agents.local, job.script.args
+    ('choose_trainer', 3, ['--lr', '0.1'])
+    """
+    data: dict[str, Any] = {
+        "name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem),
+        **{key: value for key, value in settings.items() if value is not None},
+    }
+    num_local = {} if settings.get("agents") is None else {"local": settings["agents"]}
+    data["agents"] = {"join_timeout_s": SCRIPT_START_TIMEOUT_S, **num_local}
+    data = with_overrides(data, overrides)
+    data |= {
+        "script": Script.from_path(path, args).model_dump(),
+        "root": str(path.parent.resolve()),
+    }
+    return parse_job(data, " with --set ".join((str(path), *overrides)))
+
+
+def _resolve_auto_values(job: Job) -> Job:
+    """Replace each `auto` that is known before the run, and validate the job again."""
+    if job.script is not None:  # the script may have been edited before a resume
+        script = Script.from_path(Path(job.root, job.script.path), job.script.args)
+        job = job.model_copy(update={"script": script})
+    if job.strategy != "auto":
+        strategy = parse(job.strategy)
+        if job.deterministic:
+            check_deterministic(strategy)
+        if job.exact:
+            check_exact(strategy)
+    if job.script is not None and (job.batch != 1 or job.agents.spares):
+        raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
+    if job.engine.kind == "ray":
+        return resolve_ray_job(job)
+    num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
+    data = job.model_dump(by_alias=True, mode="json")
+    data["agents"]["local"] = num_local
+    has_timeout = "join_timeout_s" in job.agents.model_fields_set
+    if isinstance(job.task, LanguageModelSpec) and not has_timeout:
+        data["agents"]["join_timeout_s"] = MODEL_LOAD_TIMEOUT_S
+    resolved = parse_job(data)
+    agent_names = local_agent_names(resolved)
+    if job.drill is not None and job.drill.kill not in agent_names:
+        known = ", ".join(agent_names) or "none"
+        raise JobError(
+            f"`drill.kill` is {job.drill.kill}, which is not an agent of this machine ({known}). "
+            "Name one of these."
+        )
+    return resolved
+
+
+def _run_single_device(
+    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+) -> RunEnd:
+    from coterie.launch.in_process.single_device import SingleDeviceRun
+    from coterie.machine.torch_device import best_device
+    from coterie.training.job_setup import setup_from_job
+
+    reuse_freed_memory()
+    try:
+        (setup,) = setups.values() if setups else (setup_from_job(job, best_device()),)
+        device_run = SingleDeviceRun(job, setup, run)
+        if resume_point is not None:
+            device_run.restore(checkpoint.load(resume_point.checkpoint_folder))
+    except CoterieError as error:
+        raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
+    try:
+        return device_run.train(resume_point.skipped_warning if resume_point else "")
+    except Exception as error:
+        return _fail(device_run, error, reraises=bool(setups))
+
+
+def _fail(device_run: SingleDeviceRun, error: Exception, reraises: bool) -> RunEnd:
+    """End a run that an exception has interrupted.
+
+    With `reraises`, an exception of the user's own code is raised again for the Python caller.
+    """
+    if not is_of_user_code(error):
+        return device_run.run.fail(str(error))
+    reason = device_run.fail_by(error).summary["error"]
+    if reraises and not isinstance(error, CoterieError):
+        error.add_note(reason)
+        if argument := RunResult(device_run.run.folder, EXIT_FAILED, {}).resume_argument:
+            error.add_note(f"to resume: coterie.train(..., {argument})")
+        raise error
+    text = f"{reason}\n{traceback_of(error)}"
+    if not device_run.num_steps:
+        raise RunRefused(text) from None
+    return RunEnd(EXIT_FAILED, {"error": text})
+
+
+def _run_separate_tasks(
+    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+) -> RunEnd:
+    from coterie.launch.in_process.separate_tasks import train_separate_tasks
+
+    return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
+
+
+def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a language model's job its revision and LoRA targets, or those of the checkpoint."""
+    if not isinstance(job.task, LanguageModelSpec):
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    resumed = meta.get("job", {}).get("task")
+    is_continued = resumed and resumed.get("kind") == job.task.kind
+    before = LanguageModelSpec.model_validate(resumed) if is_continued else None
+    spec = pinned(job.task, job.root, resumed).with_prompts(before, date.today())
+    import_torch()
+    from coterie.llm.quantization.quantized_model import check_base
+    from coterie.llm.training.trained_weights import with_targets
+
+    check_base(spec, job.root, is_resumed=bool(resumed))
+    if spec.lora and not spec.lora.targets:
+        spec = with_targets(spec, job.root)
+    return job.model_copy(update={"task": spec})
+
+
+def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give each policy a `space_version`: the checkpoint's, or else the newest."""
+    specs = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
+    policies = {name: spec for name, spec in specs.items() if isinstance(spec, ReinforcementSpec)}
+    if not policies:
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    stored = meta.get("job", {}).get("task") or {}
+    for name, spec in policies.items():
+        policies[name] = _pinned(spec, stored.get("tasks", {}).get(name) if name else stored)
+    if isinstance(job.task, SeparateSpec):
+        task = job.task.model_copy(update={"tasks": {**specs, **policies}})
+        return job.model_copy(update={"task": task})
+    return job.model_copy(update={"task": policies[""]})
+
+
+def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> ReinforcementSpec:
+    asked = spec.space_version or spec.algorithm.kwargs.get("space_version")
+    version = (stored.get("space_version") or 1) if stored else asked or SPACE_VERSION
+    if asked not in (None, version):
+        raise JobError(
+            f"This run was trained with space_version {version} and cannot be resumed with "
+            f"{asked}. Remove `space_version` from the job, or start a new run."
+        )
+    return spec.model_copy(update={"space_version": version})
+
+
+def with_space_versions(setups: Setups, job: Job) -> dict[str, LearnerSetup]:
+    """Update setups that were built before the job's space versions were pinned."""
+    changed = dict(setups)
+    for name, setup in setups.items():
+        spec = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
+        task = cast("Any", setup.task)
+        if isinstance(spec, ReinforcementSpec) and spec.space_version != task.space_version:
+            changed[name] = replace(setup, task=replace(task, space_version=spec.space_version))
+    return changed

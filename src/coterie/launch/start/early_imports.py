@@ -1,0 +1,93 @@
+"""Starts the agents' fork server early, so that it imports while the command prepares the run."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from coterie.engines.processes.fork_client import ForkServer
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+FORK_VARIABLE = "COTERIE_FORK"
+Workload = Literal["script", "task", "language_model", "job_file"]
+
+_NUM_AGENTS = re.compile(r"\b(?:agents|local)[:=] *(\d+)")
+_running: ContextVar[ForkServer | None] = ContextVar("fork_server", default=None)
+
+
+def can_fork() -> bool:
+    """Return whether agents may be forked. The system libraries of macOS do not allow it."""
+    is_off = os.environ.get(FORK_VARIABLE, "").lower() in ("off", "0", "false", "no")
+    # The server's socket must not take the number of a closed standard stream.
+    has_streams = None not in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
+    return sys.platform == "linux" and has_streams and not is_off
+
+
+@contextmanager
+def fork_server(
+    workload: Workload, source: Path | str = "", *overrides: str
+) -> Iterator[ForkServer | None]:
+    """Run a fork server, unless an enclosing block has one. `source` is a module or a job file."""
+    with ExitStack() as stack:
+        if _running.get() is None and can_fork():
+            with suppress(OSError):  # A sandbox may forbid the server's kind of socket.
+                server = ForkServer.start(
+                    "coterie.launch.processes.preload", workload, str(source), *overrides
+                )
+                stack.callback(_running.reset, _running.set(stack.enter_context(server)))
+        yield _running.get()
+
+
+def fork_server_for(job: Job) -> AbstractContextManager[ForkServer | None]:
+    """Run a fork server if the job is known to have agent processes on this machine."""
+    is_single = job.agents.local in (1, "auto") and not job.agents.remote and job.script is None
+    if job.engine.kind != "local" or job.agents.local == 0 or is_single:
+        stop_fork_server()
+        return nullcontext()
+    return fork_server(*workload_of(job))
+
+
+def fork_server_for_file(
+    path: Path, overrides: Sequence[str]
+) -> AbstractContextManager[ForkServer | None]:
+    """Run a fork server if a job file seems to have several local agents.
+
+    Loading the job would first take half a second of imports. A wrong guess only costs time.
+    """
+    with suppress(OSError, ValueError):
+        if path.suffix in (".yaml", ".yml") and path.is_file():
+            counts = _NUM_AGENTS.findall("\n".join([path.read_text("utf-8"), *overrides]))
+            if counts and int(counts[-1]) > 1:
+                return fork_server("job_file", path, *overrides)
+    return nullcontext()
+
+
+def workload_of(job: Job) -> tuple[Workload, Path | str]:
+    """Return what a job's agents run, and the user's module that they import first."""
+    from coterie.config.language_model import LanguageModelSpec
+    from coterie.config.user_code import called_names
+
+    if job.script is not None:
+        return "script", Path(job.root, job.script.path)
+    modules = {call.partition(":")[0] for call in called_names(job)}
+    own = [name for name in modules if name.partition(".")[0] not in ("torch", "coterie")]
+    if isinstance(job.task, LanguageModelSpec) and not own:
+        return "language_model", ""
+    # Of several modules, any one might prepare the environment for the imports of the others.
+    return "task", Path(job.root, f"{own[0]}.py") if len(own) == 1 else ""
+
+
+def stop_fork_server() -> None:
+    """Free the memory of a server that was started for a run that turns out not to need it."""
+    from coterie.machine.child_process import AdoptedProcess
+
+    if (server := _running.get()) is not None:
+        AdoptedProcess(server.pid).kill()

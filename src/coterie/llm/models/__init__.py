@@ -1,0 +1,1 @@
+"""Inspects a language model, predicts its size, and loads its weights."""

@@ -1,0 +1,115 @@
+"""Loads the base model of a job, and manages the weights of its LoRA adapter."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.pretrained.base_model import check_unchanged, locate
+from coterie.data.pretrained.loading import load_config, load_tokenizer
+from coterie.data.pretrained.weights import ModelSource
+from coterie.data.pretrained.whole_model import load_model
+from coterie.llm.models.description import blocks_of, check_text_model, freeze_encoders, model_class
+from coterie.llm.models.seeds import named_seed
+from coterie.llm.models.skeleton import replace_tensors
+from coterie.llm.quantization.frozen import freeze
+from coterie.llm.quantization.quantized import quantization_of
+from coterie.llm.quantization.quantized_model import can_load_compactly, load_quantized
+from coterie.llm.training.lora_targets import with_adapter as with_adapter
+
+MIN_END_BITS = 16  # quantizing the embeddings and the head costs the most accuracy
+
+
+def load_base(
+    spec: LanguageModelSpec,
+    root: str | Path,
+    dtype: torch.dtype = torch.float32,
+    device: str = "cpu",
+) -> Any:
+    """Load a job's base model in evaluation mode.
+
+    Raises:
+        JobError: If the model cannot be loaded, or is not the one that the job has pinned.
+    """
+    name, revision = locate(spec, root, with_weights=True)
+    config = load_config(name, revision, spec.trust_remote_code)
+    if quantization_of(config.to_dict()) and can_load_compactly(base := ModelSource.of(spec, root)):
+        return load_quantized(base, dtype, is_compact=spec.lora is not None).to(device)
+    check_unchanged(spec, root)
+    model = load_model(
+        name,
+        model_class(config, spec.model_version),
+        revision=revision,
+        dtype=dtype,
+        device=device,
+        trust_remote_code=spec.trust_remote_code,
+    )
+    check_text_model(model, spec.model)
+    freeze_encoders(model, spec.model_version)
+    return model
+
+
+def load_compact_base(
+    spec: LanguageModelSpec, root: str | Path, dtype: torch.dtype, device: str
+) -> Any:
+    """Load a job's base model with its blocks in `spec.bits`, as its shards have held them."""
+    model, place = load_base(spec, root, dtype), torch.device(device)
+    bits = quantized_bits(model, spec.bits)
+    replace_tensors(model, lambda w: freeze(w.data, bits[w], w.dtype, place) if w in bits else w)
+    if any(each.ndim == 3 for each in bits):  # The others need all experts converted at once.
+        model.set_experts_implementation("eager")
+    return model.to(place)
+
+
+def load_base_tokenizer(spec: LanguageModelSpec, root: str | Path) -> Any:
+    """Load the tokenizer of a job's base model."""
+    return load_tokenizer(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
+
+
+def initialize_adapter(model: nn.Module, seed: int) -> None:
+    """Draw an adapter from PEFT's distributions, with a seed of its own for each parameter.
+
+    A shard therefore starts from the same values as the whole model, on any device.
+    """
+    for name, parameter in adapter_weights(model).items():
+        generator = torch.Generator().manual_seed(named_seed(seed, name))
+        values = torch.zeros(parameter.shape)
+        if ".lora_A." in name:
+            bound = values[0].numel() ** -0.5
+            values.uniform_(-bound, bound, generator=generator)
+        elif ".lora_embedding_B." in name:
+            values.normal_(generator=generator)
+        parameter.detach().copy_(values)
+
+
+def adapter_weights(model: nn.Module) -> dict[str, Tensor]:
+    """Return the trainable parameters of a PEFT model by name."""
+    return {name: value for name, value in model.named_parameters() if value.requires_grad}
+
+
+def keep_only_adapter_in_state(model: nn.Module) -> None:
+    """Make a model's state dict consist of its adapter, so that nothing else is stored or sent."""
+    kept = frozenset(adapter_weights(model))
+
+    def drop_frozen(module: nn.Module, state: dict[str, Tensor], prefix: str, _: object) -> None:
+        for name in state.keys() - kept:
+            del state[name]
+
+    def allow_frozen_missing(module: nn.Module, keys: Any) -> None:
+        keys.missing_keys[:] = [name for name in keys.missing_keys if name in kept]
+
+    model.register_state_dict_post_hook(drop_frozen)  # type: ignore[no-untyped-call]
+    model.register_load_state_dict_post_hook(allow_frozen_missing)  # type: ignore[no-untyped-call]
+
+
+def quantized_bits(model: Any, bits: int | None) -> dict[Tensor, int]:
+    """Return the bits of each parameter of a base model that shards store in 8 or 4 bits."""
+    if bits is None or bits >= MIN_END_BITS:
+        return {}
+    return {
+        each: bits for block in blocks_of(model) for each in block.parameters() if each.ndim > 1
+    }

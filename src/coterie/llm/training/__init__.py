@@ -1,0 +1,1 @@
+"""Computes a training step: packed micro-batches, attention, the loss and LoRA targets."""

@@ -1,0 +1,177 @@
+"""Calls attention on whole examples in the forms for which PyTorch has fused kernels.
+
+Without such a kernel, attention keeps a score for every pair of tokens in every head and block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.llm.training.token_tree import TokenTree
+
+PLAIN = "sdpa"  # the name of the library's own implementation
+BAND_QUERIES = 1024  # that attend to their windows in one call
+_METADATA = frozenset({
+    "device", "dim", "dtype", "get_device", "grad_fn", "is_cpu", "is_cuda", "is_nested", "layout",
+    "ndim", "numel", "requires_grad", "shape", "size",
+})  # fmt: skip
+
+
+class WindowMask(Tensor):
+    """The mask of a causal window, of which attention builds only the band that it needs.
+
+    Any other operation receives the whole mask, so a model's code needs no change.
+    """
+
+    window_tokens: int
+    build: Callable[..., Tensor]
+    parts: dict[object, Tensor]
+
+    def part(self, queries: range, keys: range, dtype: torch.dtype) -> Tensor:
+        """Return an additive mask. All blocks share it, so that autograd keeps only one."""
+        if (key := (queries, keys, dtype)) not in self.parts:
+            lengths = {"q_length": len(queries), "kv_length": len(keys)}
+            is_seen = self.build(**lengths, q_offset=queries.start, kv_offset=keys.start)
+            self.parts[key] = torch.zeros_like(is_seen, dtype=dtype).masked_fill_(
+                ~is_seen, -torch.inf
+            )
+        return self.parts[key]
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
+        if name in _METADATA:
+            return super().__torch_function__(func, types, args, kwargs)  # type: ignore[no-untyped-call]
+        return func(*_whole(args), **{key: _whole(each) for key, each in (kwargs or {}).items()})
+
+
+def _whole(value: Any) -> Any:
+    if type(value) in (list, tuple):
+        return type(value)(map(_whole, value))
+    return value.build() if isinstance(value, WindowMask) else value
+
+
+def make_mask(*arguments: Any, **options: Any) -> Tensor | None:
+    """Create an attention mask as transformers does, except for one case that would be large.
+
+    The sliding-window mask of a single unpadded sequence is not built here. The attention function
+    builds only the band that it needs.
+    """
+    import transformers
+
+    make = transformers.AttentionMaskInterface()[PLAIN]
+    length, window = options.get("q_length") or 0, options.get("local_size") or 0
+    padding = options.get("attention_mask")
+    # The library clears `allow_is_causal_skip` for any pattern besides the causal window.
+    is_window = window and options.get("allow_is_causal_skip") and not arguments
+    is_row = length and length == options.get("kv_length") and options.get("batch_size") == 1
+    offsets = (options.get(name) for name in ("q_offset", "kv_offset"))
+    is_first = all(type(offset) is int and not offset for offset in offsets)
+    if not (is_window and is_row and is_first and length > window) or not (
+        padding is None or padding.all()
+    ):
+        return make(*arguments, **options)  # type: ignore[no-any-return]
+    empty = torch.empty((), dtype=torch.bool, device=options.get("device"))
+    mask = empty.expand(1, 1, length, length).as_subclass(WindowMask)
+    mask.build = partial(make, **options | {"attention_mask": None, "allow_is_causal_skip": False})
+    mask.window_tokens, mask.parts = window, {}
+    return mask
+
+
+def has_grouped_kernel(query: Tensor) -> bool:
+    """Return whether attention without a mask is fused when query heads share keys.
+
+    On CUDA, only flash attention does that, which needs 16 bits and compute capability 8.
+    """
+    if not query.is_cuda:
+        return True
+    return _computed_dtype(query).itemsize == 2 and torch.cuda.get_device_capability(
+        query.device
+    ) >= (8, 0)
+
+
+def _computed_dtype(query: Tensor) -> torch.dtype:
+    kind = query.device.type
+    is_mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+    return torch.get_autocast_dtype(kind) if is_mixed else query.dtype
+
+
+def attend_by_example(
+    module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    **options: Any,
+) -> tuple[Tensor, None]:
+    """Run the library's attention on each example, which costs less than masking the whole row."""
+    import transformers
+
+    attend = transformers.AttentionInterface()[PLAIN]
+    lengths = list(options.pop("example_lengths", None) or [query.shape[2]])
+    if (tree := options.pop("token_tree", None)) is not None:
+        return _attend_in_tree(module, tree, (query, key, value), attention_mask, options), None
+    if query.shape[2] != key.shape[2] or options.get("position_bias") is not None:
+        return attend(module, query, key, value, _whole(attention_mask), **options)[0], None
+    if isinstance(attention_mask, WindowMask) and max(lengths) <= attention_mask.window_tokens:
+        attention_mask = None
+    layer: Any = module
+    num_sharing = getattr(module, "num_key_value_groups", 1)
+    if num_sharing > 1 and (attention_mask is not None or not has_grouped_kernel(query)):
+        key, value = (each.repeat_interleave(num_sharing, dim=1) for each in (key, value))
+        layer = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # without groups
+    examples: Any = [(query, key, value)]
+    if len(lengths) > 1:
+        examples = zip(*(each.split(lengths, dim=2) for each in (query, key, value)), strict=True)  # type: ignore[no-untyped-call]
+    outputs = [
+        attend(layer, *inputs, **options)[0]
+        for own_query, own_key, own_value in examples
+        for inputs in _masked_calls(own_query, own_key, own_value, attention_mask)
+    ]
+    return outputs[0] if len(outputs) == 1 else torch.cat(outputs, dim=1), None
+
+
+def _attend_in_tree(
+    module: nn.Module,
+    tree: TokenTree,
+    inputs: Sequence[Tensor],
+    mask: Tensor | None,
+    options: dict[str, Any],
+) -> Tensor:
+    """Let each token attend to those on its own path, with a mask that grows only linearly."""
+    import transformers
+
+    attend, (query, key, value) = transformers.AttentionInterface()[PLAIN], inputs
+    if options.get("position_bias") is not None:
+        raise ValueError("A bias for each pair of tokens cannot follow a tree.")
+    outputs, own_mask = [], _whole(mask)
+    for band in tree.bands:
+        seen = (each if len(tree.bands) == 1 else each[:, :, band.keys_K] for each in (key, value))
+        band_mask = tree.mask(band, own_mask)
+        outputs.append(attend(module, query[:, :, band.queries], *seen, band_mask, **options)[0])
+    return torch.cat(outputs, dim=1)
+
+
+def _masked_calls(
+    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None
+) -> Iterator[tuple[Tensor, Tensor, Tensor, Tensor | None]]:
+    """Yield the arguments for one example. A mask's chunks are counted from the example's start."""
+    length = query.shape[2]
+    if not isinstance(mask, WindowMask):
+        yield query, key, value, None if mask is None else mask[..., :length, :length]
+    elif length <= mask.window_tokens:
+        yield query, key, value, None
+    else:
+        for number, band in enumerate(torch.split(query, BAND_QUERIES, dim=2)):
+            queries = range(number * BAND_QUERIES, number * BAND_QUERIES + band.shape[2])
+            keys = range(max(0, queries.start - mask.window_tokens), queries.stop)
+            seen_key, seen_value = (each[:, :, keys.start : keys.stop] for each in (key, value))
+            yield band, seen_key, seen_value, mask.part(queries, keys, _computed_dtype(query))

@@ -1,0 +1,1 @@
+"""Reads conversations and texts for fine-tuning, and tokenizes them into training examples."""

@@ -1,0 +1,139 @@
+"""Converts the messages in fine-tuning data to OpenAI's form."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from coterie.errors import JobError
+from coterie.llm.training_data.chat_forms import (
+    CALL_ROLES,
+    KNOWN_FORMS,
+    SHAREGPT_ROLES,
+    are_messages,
+    field_name,
+    is_filled,
+    parse_cell,
+)
+
+
+def fields_of(record: object) -> dict[str, Any]:
+    """Return the fields of a record by their lower-case names."""
+    if isinstance(record, list):
+        return {"messages": record}
+    if isinstance(record, str):
+        return {"text": record}
+    if not isinstance(record, Mapping):
+        raise JobError(f"The record is {record!r:.60}. Write it as an object with {KNOWN_FORMS}.")
+    fields = {field_name(name): value for name, value in record.items()}
+    if len(fields) < len(record):
+        raise JobError("Two fields have names that differ only in case or spacing. Rename one.")
+    return fields
+
+
+def take(fields: dict[str, Any], names: Sequence[str]) -> tuple[str, Any]:
+    """Remove all empty fields among `names` and the first filled one, and return the latter."""
+    for name in names:
+        value = fields.pop(name, None)
+        if is_filled(value):
+            return name, value
+    return "", ""
+
+
+def parse_messages(conversation: object) -> list[dict[str, Any]]:
+    """Convert ShareGPT's `from` and `value`, and its names of roles."""
+    if not isinstance(conversation, list) or not all(isinstance(m, Mapping) for m in conversation):
+        raise JobError(
+            f"The messages are {conversation!r:.60}. Write them as a list of objects with `role` "
+            "and `content`."
+        )
+    messages: list[dict[str, Any]] = []
+    for message in map(fields_of, conversation):
+        role = take(message, ["role", "from"])[1]
+        role = role.strip().lower() if isinstance(role, str) else role
+        if message.get("content") is None:
+            message["content"] = message.pop("value", None)
+        if message.get("weight") not in (None, 0, 1):
+            raise JobError(f"A message has the weight {message['weight']!r:.20}. Use 0 or 1.")
+        if role in CALL_ROLES:
+            if not (calls := from_json(message["content"], f"A message with the role `{role}`")):
+                raise JobError(f"A message with the role `{role}` is empty. Add the tool call.")
+            listed = calls if isinstance(calls, list) else [calls]
+            message.update(content="", tool_calls=[*map(_as_call, listed)])
+            role = "assistant"
+            if messages and _is_same_turn(messages[-1], message):
+                turn = messages[-1]
+                turn["tool_calls"] = [*(turn.get("tool_calls") or ()), *message["tool_calls"]]
+                continue
+        messages.append({**message, "role": SHAREGPT_ROLES.get(str(role), role)})
+    return messages
+
+
+def _is_same_turn(previous: Mapping[str, Any], call: Mapping[str, Any]) -> bool:
+    """Return whether a call continues a response, which would otherwise end before the call.
+
+    Messages whose other fields differ stay apart, because one of them may be marked as bad.
+    """
+    others = {*previous, *call} - {"role", "content", "tool_calls"}
+    if not call.get("reasoning_content"):
+        others.discard("reasoning_content")
+    return (
+        previous["role"] == "assistant"
+        and isinstance(previous.get("tool_calls") or [], list)
+        and all(previous.get(name) == call.get(name) for name in others)
+    )
+
+
+def merge_repeated_prompt(prompt: list[Any], response: object) -> list[Any] | None:
+    """Return the conversation if the response repeats its prompt, as preference data often does."""
+    if not isinstance(response, list) or not are_messages(response):
+        return None
+    messages = parse_messages(response)
+    asked, whole = (
+        [(each["role"], str(each["content"]).strip()) for each in part]
+        for part in (prompt, messages)
+    )
+    if len(asked) == 1:  # The field may hold either the first or the last request.
+        return messages if whole[0][0] != "assistant" and asked[0] in whole else None
+    return [*prompt, *messages[len(asked) :]] if whole[: len(asked)] == asked else None
+
+
+def decode_arguments(messages: Sequence[Mapping[str, Any]]) -> None:
+    """Parse the arguments of checked tool calls again if they were encoded as JSON twice."""
+    for message in messages:
+        for call in message.get("tool_calls", ()):
+            if isinstance(parsed := parse_cell(call["function"]["arguments"]), dict):
+                call["function"]["arguments"] = parsed
+
+
+def _as_call(call: object) -> object:
+    if not isinstance(call, dict) or "function" in call:
+        return call
+    function = {name: value for name, value in call.items() if name != "id"}
+    if "arguments" not in function and "parameters" in function:  # as Llama writes a call
+        function["arguments"] = function.pop("parameters")
+    return as_tool(function) | ({"id": call["id"]} if "id" in call else {})
+
+
+def as_tool(function: Mapping[str, Any]) -> dict[str, Any]:
+    """Wrap a bare function as OpenAI's tools and tool calls do."""
+    return {"type": "function", "function": function}
+
+
+def messages_in_cell(value: object, data_version: int) -> Any:
+    """Parse a list of messages that is stored in a cell, and return any other value unchanged."""
+    if data_version == 1 and isinstance(value, str) and (value[:1] != "[" or value[:3] == "[{'"):
+        return value
+    parsed = parse_cell(value)
+    return parsed if isinstance(parsed, list) and are_messages(parsed) else value
+
+
+def from_json(value: object, name: str) -> Any:
+    """Parse a list that is stored as JSON in a cell."""
+    if isinstance(parsed := parse_cell(value), list | dict):
+        return parsed
+    try:
+        return json.loads(value) if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        raise JobError(f"{name} is not valid JSON: {value!r:.60}. Correct it.") from None

@@ -1,0 +1,1 @@
+"""Supplies a script's loader with this agent's part of each batch."""

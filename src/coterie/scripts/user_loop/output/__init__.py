@@ -1,0 +1,1 @@
+"""Handles what a script prints and the weights that it saves."""

@@ -1,0 +1,361 @@
+"""Carries a script's own state to agents that join late, and into checkpoints.
+
+A script's state is only meaningful together with its position in the program. For example, a
+counter may be incremented before or after `optimizer.step()`. So the state is read while the script
+waits for the worker, and it is loaded when the receiving script waits at the same position. That
+script is led there with steps whose gradients are discarded.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict
+from types import FrameType
+from typing import Any
+
+from torch import Tensor, nn
+
+from coterie.scripts.user_loop.loop import ScriptLoop
+from coterie.scripts.user_loop.state.changed_numbers import ChangedNumbers, unrestored_warning
+from coterie.scripts.user_loop.state.observed_state import ObservedState, StepCounter
+from coterie.scripts.user_loop.state.registered_state import RegisteredState
+from coterie.scripts.user_loop.state.script_variables import Key, ScriptVariables
+from coterie.scripts.user_loop.steps.open_step import restore_buffers
+from coterie.training.serialization import copy_to_cpu
+from coterie.training.user_loop import LoopEnded, StepSkipped
+from coterie.transport.control.messages import IndexMiscounted
+
+# The positions at which a script waits. A repeated step is one that a failure has interrupted.
+IN_STEP, IN_REPEATED_STEP, BEFORE_BATCH, ENDED = "step", "repeated-step", "batch", "ended"
+NOT_RESTORED_WARNING = (
+    "The script's variable `{name}` could not be restored after a failure or a resume, so it may "
+    "differ from an uninterrupted run. Count steps with `step += 1` instead of a `for` statement, "
+    "and create moving averages before the first epoch."
+)
+RESTARTED_RATE_WARNING = (
+    "After a failure or a resume, the script set the learning rate to {now:.3g}, although the run "
+    "had reached {before:.3g}. Pass the values that it is computed from to me.register_state."
+)
+REGISTER_REMEDY = "keep it in a dict and pass that dict to me.register_state"
+UNREGISTERED_WARNING = (
+    "The run has saved the state `{name}`, but the script registers nothing under that name, so it "
+    "was not restored. Pass it to me.register_state as `{name}=`, before the first epoch."
+)
+RESTART_RATIO = 5  # how much closer a rate must be to the unrestored one to count as restarted
+State = dict[str, Any]
+
+
+class ScriptState:
+    """The state of a script whose framework finds its own position. It is loaded on arrival."""
+
+    def __init__(self, registered: RegisteredState) -> None:
+        self._registered = registered
+        self.num_agreed = Counter[int]()  # calls of `me.agree`, by epoch
+        self.has_missed_steps = False  # that another agent of this run has taken
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a state has arrived that is not loaded yet."""
+        return False
+
+    @property
+    def needs_catch_up(self) -> bool:
+        return False
+
+    def state_dict(self) -> State:
+        return {"registered": self._registered.state_dict(), "agreed": dict(self.num_agreed)}
+
+    def load_state_dict(self, state: State) -> None:
+        self.has_missed_steps = True
+        self._registered.load_state_dict(state["registered"])
+        self.num_agreed = Counter(state["agreed"])
+
+    def catch_up(self, is_final: bool) -> None:
+        """Do nothing, because the framework passes over finished steps itself."""
+
+    def repeat_step(self) -> None:
+        """Do nothing, because the framework notices a repeated step itself."""
+
+    def begin_epoch(self) -> None:
+        """Note that `me.epochs` is about to begin an epoch, or has none left."""
+
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Propose a value to the other agents through `share`, and return the agreed one."""
+        return share(text)
+
+
+class LoopState(ScriptState):
+    """The state of a script that is led to the position at which the state was read."""
+
+    def __init__(
+        self,
+        registered: RegisteredState,
+        loop: ScriptLoop,
+        warn: Callable[[str], None],
+        has_schedulers: bool,
+        send: Callable[[IndexMiscounted], None],
+    ) -> None:
+        super().__init__(registered)
+        self._loop, self._warn, self._has_schedulers = loop, warn, has_schedulers
+        self._send = send
+        self._observed = ObservedState(loop.model, loop.accumulate)
+        self._numbers = ChangedNumbers()
+        self._position = BEFORE_BATCH
+        self._frame: FrameType | None = None  # set while the script waits
+        self._step: State = {}  # describes the script's latest optimizer step
+        self._settings = self._read_settings()  # as the worker has left them
+        self._num_edits = Counter[str]()  # of these settings, within and between epochs
+        norms = (each for each in loop.model.modules() if isinstance(each, nn.SyncBatchNorm))
+        self._shared_norms, self._saved_statistics = nn.ModuleList(norms), list[Tensor]()
+        self._pending: State | None = None
+        self._unrestored_rate: float | None = None  # which the script set before it had the state
+        self._has_reached_step = False  # of the pending state
+        self._epoch_values: dict[str, tuple[int, str]] = {}  # agreed after this many epochs
+
+    @property
+    def is_behind(self) -> bool:
+        if self._pending is None:
+            return False
+        return not (self._has_reached_step and self._pending["position"] == IN_REPEATED_STEP)
+
+    @property
+    def needs_catch_up(self) -> bool:
+        return self._pending is not None and not self._has_reached_step
+
+    # -- called by the script ---------------------------------------------------------------------
+
+    @contextmanager
+    def waiting(self, response: object) -> Iterator[None]:
+        """Observe the script while it waits for the worker after this response."""
+        self._frame = _script_frame()
+        # A script that has prefetched from the next epoch begins it without leaving its step.
+        if not (response is True and self._loop.is_ending_step):
+            self._arrive(response)
+        try:
+            yield
+        finally:
+            self._frame, self._settings = None, self._read_settings()
+            self._saved_statistics = [buffer.clone() for buffer in self._shared_norms.buffers()]
+
+    def _arrive(self, response: object) -> None:
+        if response is True or isinstance(response, StepSkipped):
+            self._position = BEFORE_BATCH
+        elif response is False or response is None or isinstance(response, Exception):
+            self._position = ENDED
+        else:
+            self._position = IN_STEP
+        if self._position != ENDED:
+            self._observe(is_batch_done=response is not True)
+
+    def _observe(self, is_batch_done: bool) -> None:
+        epoch, settings = self._loop.num_epochs - 1, self._read_settings()
+        is_new_epoch = epoch != self._step.get("epoch")
+        if self._pending is None and settings != self._settings:
+            self._num_edits["between" if is_new_epoch else "within"] += 1
+        is_due = self._pending and (is_batch_done or self._pending["position"] == ENDED)
+        if is_due and self._has_reached_step:
+            self._load_pending(ScriptVariables(self._frame))
+        self._observed.has_gap |= is_batch_done and self._position != IN_STEP
+        if self._pending is None and self._position == IN_STEP:
+            settings = self._read_settings()  # loading a state may have changed them
+            self._check_rate(settings)
+            variables = ScriptVariables(self._frame)
+            self._report_numbers(variables)  # of a state that needed no catching up
+            self._numbers.observe_step(variables)
+            self._observed.observe_step(variables, is_new_epoch)
+            num_agreed = (
+                0 if is_new_epoch else self._step["agreed"][1],
+                self.num_agreed[epoch + 1],
+            )
+            self._step = {"epoch": epoch, "settings": settings, "agreed": num_agreed}
+            self._step["ends_iteration"] = self._loop.has_ended_iteration
+
+    def _check_rate(self, settings: list[dict[str, Any]]) -> None:
+        """Warn if the first step after catching up shows that a schedule has started again."""
+        unrestored, self._unrestored_rate = self._unrestored_rate, None
+        if unrestored is None or not self._sets_rate_in_epochs:
+            return
+        now, before = settings[0].get("lr", 0.0), self._step["settings"][0].get("lr", 0.0)
+        if RESTART_RATIO * abs(now - unrestored) < abs(now - before):
+            self._warn(RESTARTED_RATE_WARNING.format(now=now, before=before))
+
+    def begin_epoch(self) -> None:
+        if self._pending and self._has_reached_step and self._pending["position"] == ENDED:
+            self._load_pending(ScriptVariables(_script_frame()))
+
+    def agree(self, key: str, text: str, share: Callable[[str], str]) -> str:
+        """Repeat the values of finished epochs, whose weights a resumed script no longer has."""
+        if self._loop.is_in_epoch:
+            return share(text)
+        num_epochs, text = self._epoch_values.get(key, (self._loop.num_epochs, text))
+        self._epoch_values[key] = num_epochs, share(text)
+        return self._epoch_values[key][1]
+
+    # -- called by the worker, while the script waits ---------------------------------------------
+
+    def state_dict(self) -> State:
+        if self._pending is not None:
+            return self._pending
+        self._observed.find_results(ScriptVariables(self._frame))
+        # The latest values are left out, so that a run can be resumed after it has stopped early.
+        values = {k: v for k, v in self._epoch_values.items() if v[0] < self._loop.num_epochs}
+        return super().state_dict() | {
+            "epoch_values": values,
+            "position": self._position,
+            "epoch": self._loop.num_epochs - 1,
+            "step": self._step,
+            "settings": self._read_settings(),
+            "edits": dict(self._num_edits),
+            "counters": [(key, asdict(each)) for key, each in self._observed.counters.items()],
+            "reassigned": sorted(self._observed.reassigned),
+            "results": self._observed.results_state(self._registered.objects),
+            "numbers": self._numbers.state_dict(),
+        }
+
+    def load_state_dict(self, state: State) -> None:
+        """Keep a state until the script has reached its position."""
+        self.has_missed_steps, self._pending = True, None
+        self._epoch_values |= state.get("epoch_values", {})
+        self._num_edits = Counter(state.get("edits", ()))
+        self._numbers.load_state_dict(state.get("numbers", {}))
+        has_counters = bool(state.get("counters"))  # after one step, any integer may be a counter
+        sets_rate = self._sets_rate_in_epochs or (self._num_edits and not self._has_schedulers)
+        has_state = has_counters or sets_rate or state["registered"] or state.get("results")
+        if (step := state.get("step")) and (has_state or any(step["agreed"])):
+            self._pending, self._has_reached_step = state, False
+
+    def catch_up(self, is_final: bool) -> None:
+        """Lead the script to the position of the pending state, and load the state there."""
+        state = self._pending
+        assert state is not None
+        epoch = max(state["step"]["epoch"], self._loop.num_epochs - 1)
+        with suppress(LoopEnded):  # the worker's next request finds that too
+            self._take_idle_steps(1, epoch)
+            self._take_idle_steps(self._num_steps_to_replay(state), epoch)
+            self._unrestored_rate = self._read_settings()[0].get("lr")
+            if state["step"].get("ends_iteration"):
+                with suppress(StepSkipped):
+                    self._loop.idle_step(epoch, followed_by="end of epoch")
+            self._load_step(state)
+            if state["position"] == BEFORE_BATCH:
+                self._loop.request_epoch(state["epoch"])
+            if is_final or state["position"] in (IN_STEP, BEFORE_BATCH):
+                self._load_pending(ScriptVariables(self._frame))
+        self._has_reached_step = True
+
+    def repeat_step(self) -> None:
+        """Undo what the script does between the interrupted step and its repetition."""
+        restore_buffers(self._shared_norms, self._saved_statistics)
+        if self._position == IN_STEP and self._pending is None:
+            self._observed.keep_first_results()
+            self._pending = state = copy_to_cpu(self.state_dict()) | {"position": IN_REPEATED_STEP}
+            self._load_step(state)
+
+    def _take_idle_steps(self, num: int, epoch: int) -> None:
+        self._loop.round_plan = None
+        for _ in range(num):
+            with suppress(StepSkipped):
+                self._loop.idle_step(epoch)
+
+    def _num_steps_to_replay(self, state: State) -> int:
+        """Return how far a loop index is behind, since only further steps can advance it."""
+        variables, num = ScriptVariables(self._frame), 0
+        for key, counter in _counters_of(state).items():
+            variable = variables.get(key) if counter.is_loop_index and counter.stride else None
+            may_matter = counter.scope != "epoch" or self._sets_rate_in_epochs or self._loop.turns
+            if variable and may_matter and type(variable.value) is int:
+                num = max(num, (counter.value - variable.value) // counter.stride)
+        return num
+
+    def _load_step(self, state: State) -> None:
+        """Load the part of a state that was read during the latest optimizer step."""
+        variables, counters = ScriptVariables(self._frame), _counters_of(state)
+        self._step, self._has_reached_step = state["step"], True
+        is_repeated = state["position"] == IN_REPEATED_STEP
+        self._report_numbers(variables, state)
+        self.num_agreed[self._step["epoch"] + 1] = self._step["agreed"][not is_repeated]
+        for key in self._observed.load_counters(variables, counters):
+            is_checked_later = is_repeated and counters[key].is_loop_index and variables.get(key)
+            if not is_checked_later and (counters[key].scope == "run" or self._sets_rate_in_epochs):
+                self._warn_of(key)
+        if is_repeated:  # the gradient may depend on this state, such as on an averaged teacher
+            self._registered.load_state_dict(state["registered"])
+            self._observed.load_results(variables, state["results"])
+            self._observed.load_counters(variables, counters)
+        if state["position"] == ENDED:  # the script now repeats the end of its last epoch
+            self._observed.load_results(variables, state["results"])
+            if not self._has_schedulers:
+                self._write_settings(self._step["settings"])
+
+    def _load_pending(self, variables: ScriptVariables) -> None:
+        state, self._pending = self._pending, None
+        assert state is not None
+        results = state["results"]
+        if state["position"] == IN_REPEATED_STEP:
+            self._observed.rewind_first_step(variables)
+            self._check_indices(state, variables)
+            self._numbers.load_state_dict(state.get("numbers", {}))
+            self._report_numbers(variables, state)
+        if state["position"] == ENDED:  # only what is changed in place is newer than the last step
+            results = [each for each in results if each[0] not in state["reassigned"]]
+        else:
+            self._write_settings(state["settings"])
+        self._registered.load_state_dict(state["registered"])
+        for name in state["registered"].keys() - self._registered.objects.keys():
+            self._warn(UNREGISTERED_WARNING.format(name=name))
+        self.num_agreed = Counter(state["agreed"])
+        for key in self._observed.load_results(variables, results):
+            self._warn_of(key)
+
+    def _report_numbers(self, variables: ScriptVariables, state: State | None = None) -> None:
+        """Name the changed numbers that loading this state does not restore."""
+        restored = [key for key, *_ in (*state["counters"], *state["results"])] if state else []
+        if keys := self._numbers.unrestored(variables, restored, self._registered.objects.values()):
+            self._warn(unrestored_warning(keys, REGISTER_REMEDY))
+
+    def _warn_of(self, key: Key) -> None:
+        self._warn(NOT_RESTORED_WARNING.format(name=".".join(key[1:])))
+
+    def _check_indices(self, state: State, variables: ScriptVariables) -> None:
+        """Report the loop indices that are higher in a repeated step than in the first attempt."""
+        has_new_rate = self._read_settings() != state["step"]["settings"]
+        for key, fields in state["counters"]:
+            counter, variable = StepCounter(**fields), variables.get(key)
+            value = variable.value if variable and counter.is_loop_index else None
+            if type(value) is int and value > counter.value:
+                matters = counter.scope == "run" or (has_new_rate and self._sets_rate_in_epochs)
+                self._send(IndexMiscounted(variable=key[-1], affects_training=matters))
+
+    @property
+    def _sets_rate_in_epochs(self) -> bool:
+        return self._num_edits["within"] > self._has_schedulers  # their first call is an edit
+
+    def _read_settings(self) -> list[dict[str, Any]]:
+        """Return the hyperparameters of the optimizer, which a script may set by hand."""
+        return [
+            {name: value for name, value in group.items() if isinstance(value, float | tuple)}
+            for group in self._loop.optimizer.param_groups
+        ]
+
+    def _write_settings(self, settings: list[dict[str, Any]]) -> None:
+        for group, values in zip(self._loop.optimizer.param_groups, settings, strict=False):
+            group.update(values)
+
+
+def _counters_of(state: State) -> dict[Key, StepCounter]:
+    """Return a state's counters, which go back by one step if that step is to be repeated."""
+    counters = {key: StepCounter(**fields) for key, fields in state["counters"]}
+    for counter in counters.values() if state["position"] == IN_REPEATED_STEP else ():
+        counter.value -= counter.stride
+    return counters
+
+
+def _script_frame() -> FrameType | None:
+    """Return a frame of the caller's stack that stays on it while a context manager is open."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals["__name__"] in (__name__, "contextlib"):
+        frame = frame.f_back
+    return frame

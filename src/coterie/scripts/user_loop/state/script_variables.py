@@ -1,0 +1,196 @@
+"""Finds the variables of a running script that hold training state, and assigns to them.
+
+The search covers the script's own functions on the call stack, their global variables, and the
+entries of dicts and of the script's own objects. Installed packages are left out.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import functools
+import os
+import sys
+import sysconfig
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Iterator, Mapping, MutableMapping
+from dataclasses import dataclass
+from pathlib import Path
+from types import CodeType, FrameType, SimpleNamespace
+from typing import Any
+
+from torch import Tensor, nn
+
+from coterie.scripts.user_loop.state.carried_variables import is_carried
+
+MAX_DEPTH = 2  # as in `self.ema.shadow`
+MAX_ENTRIES = 200  # a larger dict holds data
+_PACKAGE_FOLDER = Path(__file__).parents[3]
+_LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), _PACKAGE_FOLDER)
+
+Key = tuple[str, ...]  # the function or module, the variable, and any entries within it
+
+
+@dataclass(frozen=True)
+class Variable:
+    """A name in a function, a module, a dict or an object."""
+
+    owner: MutableMapping[str, Any]
+    name: str
+    frame: FrameType | None = None  # set if the owner holds this frame's local variables
+
+    @property
+    def value(self) -> Any:
+        return self.owner.get(self.name)
+
+    @property
+    def is_loop_index(self) -> bool:
+        """Whether a `for` statement sets this variable, so that assigning to it does not last."""
+        return self.frame is not None and self.name in _loop_targets(self.frame.f_code)
+
+    def assign(self, value: Any) -> None:
+        (self.owner if self.frame is None else self.frame.f_locals)[self.name] = value
+        if self.frame is not None and sys.version_info < (3, 13):  # `f_locals` is only a copy
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.frame), ctypes.c_int(0))
+
+
+class ScriptVariables:
+    """The variables that are visible from a frame of a script that is waiting."""
+
+    def __init__(self, frame: FrameType | None) -> None:
+        self.scopes: dict[str, tuple[MutableMapping[str, Any], FrameType | None]] = {}
+        while frame is not None and frame.f_globals.get("__name__") != "runpy":
+            code, module = frame.f_code, frame.f_globals.get("__name__", "")
+            if is_own_frame(frame):
+                self.scopes.setdefault(module, (frame.f_globals, None))
+                scope = module if code.co_name == "<module>" else f"{module}.{code.co_qualname}"
+                self.scopes[scope] = frame.f_locals, frame
+            frame = frame.f_back
+
+    def get(self, key: Key) -> Variable | None:
+        """Return a variable, which may be unset, or None if its owner does not exist."""
+        owner, frame = self.scopes.get(key[0], (None, None))
+        for name in key[1:-1]:
+            owner, frame = _entries(owner.get(name)) if owner else None, None
+        return None if owner is None else Variable(owner, key[-1], frame)
+
+    def search(self) -> Iterator[tuple[Key, Any]]:
+        """Yield every variable's key and value."""
+        for scope, (owner, _) in self.scopes.items():
+            yield from _walk((scope,), owner)
+
+    def is_carried(self, key: Key) -> bool:
+        """Return whether a later turn of a running loop may use a variable's present value."""
+        owner, frame = self.scopes.get(key[0], ({}, None))
+        if frame is None:
+            return True
+        is_mutable = len(key) > 2 or isinstance(owner.get(key[1]), Tensor)
+        return is_carried(frame.f_code, frame.f_lasti, key[1], is_mutable)
+
+
+def _walk(key: Key, owner: Mapping[str, Any]) -> Iterator[tuple[Key, Any]]:
+    for name, value in list(owner.items()):
+        if isinstance(name, str) and not name.startswith("__"):
+            yield (*key, name), value
+            entries = _entries(value) if len(key) <= MAX_DEPTH else None
+            if entries and len(entries) <= MAX_ENTRIES:
+                yield from _walk((*key, name), entries)
+
+
+def _entries(value: object) -> dict[str, Any] | None:
+    kind = type(value)
+    if type(value) is dict:
+        return value
+    is_own = is_own_module(kind.__module__)
+    entries = getattr(value, "__dict__", None) if is_own or kind in _NAMESPACES else None
+    return entries if isinstance(entries, dict) else None
+
+
+_NAMESPACES = (SimpleNamespace, Namespace)
+
+
+def is_own_frame(frame: FrameType) -> bool:
+    """Return whether a frame runs the user's code rather than that of an installed package."""
+    file, is_main = frame.f_code.co_filename, frame.f_globals.get("__name__") == "__main__"
+    return _is_own_file(file) or (is_main and not file.startswith(f"{_PACKAGE_FOLDER}{os.sep}"))
+
+
+@functools.cache
+def is_own_module(name: str) -> bool:
+    """Return whether a module is the user's code rather than part of an installed package."""
+    file = getattr(sys.modules.get(name), "__file__", None)
+    return name == "__main__" or _is_own_file(file or "")
+
+
+@functools.cache
+def _is_own_file(name: str) -> bool:
+    path = Path(name)
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    is_library = is_installed or any(map(path.is_relative_to, _LIBRARY_FOLDERS))
+    return path.suffix == ".py" and not is_library
+
+
+@functools.cache
+def _loop_targets(code: CodeType) -> frozenset[str]:
+    """Return the names that the `for` statements of some code assign to.
+
+    >>> sorted(_loop_targets(compile("for i, (x, y) in z: step = i", "", "exec")))
+    ['i', 'x', 'y']
+    """
+    return frozenset(name for names in for_loops(code).values() for name in names)
+
+
+@functools.cache
+def for_loops(code: CodeType) -> dict[range, list[str]]:
+    """Return the bytecode offsets of each `for` statement, and the names that it assigns to."""
+    loops, names, is_target = dict[range, list[str]](), list[str](), False
+    for each in dis.get_instructions(code):
+        if is_target and each.opname.startswith("STORE_"):
+            given = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+            names += given[: each.opname.count("STORE_")]  # instructions may be fused
+            is_target = "LOAD_" not in each.opname
+        elif not each.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
+            is_target = each.opname == "FOR_ITER"
+            if is_target:
+                names = loops[range(each.offset, each.argval)] = []
+    return loops
+
+
+class WeightCopies:
+    """Recognises copies of a model's weights, such as a moving average.
+
+    >>> model = nn.Linear(2, 1)
+    >>> [WeightCopies(model).matches(each) for each in (nn.Linear(2, 1), model.state_dict())]
+    [True, False]
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        parameters = list(model.parameters())
+        parts = model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]
+        self._shapes = [
+            Counter(p.shape for p in part.parameters() if p.requires_grad) for part in parts
+        ]
+        own: list[Tensor] = [p for p in parameters if p.requires_grad]
+        own += [p.grad for p in own if p.grad is not None and not p.grad.is_sparse]
+        self._addresses = {tensor.data_ptr() for tensor in own}
+
+    def matches(self, value: object) -> bool:
+        """Return whether a value has a tensor for each trained parameter, in memory of its own."""
+        tensors = tensors_of(value)
+        if not tensors or any(tensor.data_ptr() in self._addresses for tensor in tensors):
+            return False
+        shapes = Counter(tensor.shape for tensor in tensors)
+        return any(wanted and wanted <= shapes for wanted in self._shapes)
+
+
+def tensors_of(value: object) -> list[Tensor]:
+    """Return a module's parameters, or the items of a dict or list that holds only tensors."""
+    if isinstance(value, nn.Module):
+        value = list(value.parameters())
+    items = value.values() if isinstance(value, dict) else value if type(value) is list else ()
+    are_dense = all(
+        type(item) in (Tensor, nn.Parameter) and not (item.is_sparse or item.is_meta)
+        for item in items
+    )
+    return list(items) if are_dense else []

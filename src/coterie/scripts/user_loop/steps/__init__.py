@@ -1,0 +1,1 @@
+"""Follows a script's micro-batches, gradients, optimizers and schedulers through a step."""
