@@ -121,6 +121,8 @@ MOVED = {
         "gradient_accumulation gradient_edits micro_batches multi_optimizer open_step schedules "
         "script_calls step_collectives turns whole_batch"
     ),
+    ("api", "launch"): "options",
+    ("cli.machines", "launch.display"): "invite_codes",
 }
 RENAMED = {
     "agents.process": "launch.agent_process",

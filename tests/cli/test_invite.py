@@ -7,8 +7,8 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.cli.machines import invite_codes
 from coterie.config.job import load_job, parse_job
+from coterie.launch.display import invite_codes
 from coterie.launch.jobs.open_job import ONE_DAY_S, inviting_job
 from coterie.monitor.screen import LiveScreen
 from coterie.transport.control.key_files import write_key_files

@@ -18,6 +18,7 @@ from coterie.cli.models.serve_options import ServeOptions
 from coterie.data.pretrained.model_cache import cached_models
 from coterie.data.pretrained.weights import ModelSource
 from coterie.errors import JobError
+from coterie.launch.inference import on_agents
 from coterie.llm.models import weight_reader
 from coterie.llm.models.size import model_size
 from coterie.llm.quantization import rounded_cache
@@ -186,12 +187,12 @@ def test_only_a_model_that_does_not_fit_needs_agents(base, monkeypatch):
     assert not serve_split.needs_agents(options, source)
     assert "--bits=4" in serve._arguments(options, base)
     assert serve_split.needs_agents(ServeOptions(bits=4, listen="127.0.0.1:0"), source)
-    monkeypatch.setattr("coterie.cli.models.chat.open_on_agents", None)
+    monkeypatch.setattr("coterie.launch.inference.chat.open_on_agents", None)
     coterie.generate(base, "w3", bits=8, max_tokens=1)
     assert [each.name for each in cached_models()] == ["8-bit/base"]
-    monkeypatch.setattr(serve_split, "memory_available_bytes", lambda: 10**8)
+    monkeypatch.setattr(on_agents, "memory_available_bytes", lambda: 10**8)
     assert serve_split.needs_agents(options, source)
-    assert serve_split.chat_needs_agents(options, str(base), base)
+    assert on_agents.chat_needs_agents(options, str(base), base)
 
 
 def test_what_cannot_be_rounded_is_refused(base):

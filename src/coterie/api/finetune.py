@@ -13,18 +13,21 @@ from typing import Annotated, Any, Literal, TypedDict, Unpack
 
 from pydantic import Field, JsonValue, NonNegativeInt, PositiveFloat, PositiveInt
 
-from coterie.api.options import checked_options
-from coterie.cli.inspection.dashboard import SCREEN_HEADER, showing_run
-from coterie.cli.output import DEFAULT_RUNS_FOLDER, write_lines
-from coterie.cli.training.finetune import FinetuneOptions, Finetuning, write_job
-from coterie.cli.training.train import showing_how_to_join
+from coterie.config.chat_options import ColumnRole
 from coterie.config.yaml_io import write_inline
 from coterie.errors import JobError
+from coterie.launch.display.joining import showing_how_to_join
+from coterie.launch.display.output import write_lines
+from coterie.launch.display.screens import SCREEN_HEADER, showing_run
+from coterie.launch.finetuning import Finetuning, write_job
+from coterie.launch.jobs.finetune_settings import FinetuneSettings
+from coterie.launch.options import checked_options
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import launch
 from coterie.llm.training_data.chat_files import file_names, saved_records
 from coterie.machine.terminal import outliving_terminal
 from coterie.monitor.error_lines import print_error
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import EventCallback
 
@@ -43,7 +46,7 @@ class Options(TypedDict, total=False):
     lr: PositiveFloat
     max_length: Annotated[int, Field(ge=2)]
     validation: Any
-    columns: Mapping[str, str]
+    columns: Mapping[ColumnRole, str]
     keep: str | Sequence[str]
     ignore: str | Sequence[str]
     template_options: Mapping[str, JsonValue]
@@ -59,7 +62,7 @@ class Options(TypedDict, total=False):
     agents: NonNegativeInt
     stages: PositiveInt
     memory: str
-    speeds: Sequence[float]
+    speeds: Annotated[Sequence[float], Field(min_length=1)]
     strategy: str
     exact: bool
     invite: bool
@@ -114,7 +117,8 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
     given = checked_options("coterie.finetune", options, Options)
     runs, show = Path(given.pop("runs", DEFAULT_RUNS_FOLDER)), given.pop("show", None)
     model = _model_name(model, "model")
-    if show is not None and given.get("dashboard"):
+    has_dashboard = given.pop("dashboard", False)
+    if show is not None and has_dashboard:
         raise JobError("`show` replaces the screen and the dashboard. Remove one of the options.")
     write_output = write_lines if show is None else _write_warnings
     with ExitStack() as files:
@@ -128,9 +132,10 @@ def finetune(model: str | Path | RunResult, data: Any, **options: Unpack[Options
         elif not isinstance(given.get("validation", 0), int | float):
             saved = saved_records(given["validation"], "validation")
             given["validation"] = files.enter_context(saved)
-        flags = _command_options(given)
-        path, prepared = write_job(model, names, flags, runs, write_output)
-    return _train(Finetuning.start(path, prepared, flags, runs, write_output), flags, runs, show)
+        settings = _settings(given)
+        path, prepared = write_job(model, names, settings, runs, write_output)
+    run = Finetuning.start(path, prepared, settings, runs, write_output)
+    return _train(run, runs, show, has_dashboard, settings.invite)
 
 
 def _model_name(model: object, argument: str) -> str:
@@ -162,10 +167,8 @@ def _reference(function: object) -> str:
     return f"{module.__name__ if module.__package__ else file}:{name}"
 
 
-def _command_options(given: dict[str, Any]) -> FinetuneOptions:
-    if "validation" in given:
-        given["validation"] = str(given["validation"])
-    given["columns"] = [f"{role}={name}" for role, name in given.get("columns", {}).items()]
+def _settings(given: dict[str, Any]) -> FinetuneSettings:
+    """Turn single values into lists, and Python objects into their names."""
     for key in given.keys() & {"keep", "ignore"}:
         given[key] = [given[key]] if isinstance(given[key], str) else [*given[key]]
     for key, name in (("reward", "rewards"), ("tools", "tools")):
@@ -173,25 +176,20 @@ def _command_options(given: dict[str, Any]) -> FinetuneOptions:
             given[name] = [*map(_reference, value if isinstance(value, list | tuple) else [value])]
     if (teacher := given.get("teacher")) is not None:
         given["teacher"] = _model_name(teacher, "teacher")
-    options = given.get("template_options", {})
-    given["template_options"] = [f"{name}={write_inline(value)}" for name, value in options.items()]
-    if "speeds" in given:
-        given["speeds"] = ",".join(map(str, given["speeds"]))
     if not isinstance(given.get("resume", False), bool):
         given["resume_from"] = Path(given.pop("resume"))
     keys = [f"{key}={write_inline(value)}" for key, value in given.pop("overrides", {}).items()]
-    no_encrypt = not given.pop("encrypt", True)
-    return FinetuneOptions(**given, changed_keys=keys, no_encrypt=no_encrypt)
+    return FinetuneSettings(**given, changed_keys=keys)
 
 
 @outliving_terminal()
 def _train(
-    run: Finetuning, flags: FinetuneOptions, runs: Path, show: EventCallback | None
+    run: Finetuning, runs: Path, show: EventCallback | None, has_dashboard: bool, invites: bool
 ) -> RunResult:
-    own_screen = showing_run(write_lines, flags.dashboard, as_json=False)
+    own_screen = showing_run(write_lines, has_dashboard, as_json=False)
     with (
         own_screen if show is None else nullcontext(partial(_pass_on, show)) as on_screen,
-        showing_how_to_join(run.job, flags.invite, on_screen, write_lines) as on_event,
+        showing_how_to_join(run.job, invites, on_screen, write_lines) as on_event,
     ):
         result = launch(run.job, runs, run.resume_path, on_event)
     if result.exit_code == 0:

@@ -11,12 +11,12 @@ from typing import Any, Literal, TypedDict, Unpack, overload
 
 from pydantic import NonNegativeFloat, NonNegativeInt, PositiveInt
 
-from coterie.api.options import checked_options
-from coterie.cli.models.chat import ChatOptions, open_conversation
-from coterie.cli.output import DEFAULT_RUNS_FOLDER
 from coterie.errors import EXIT_FAILED, JobError
+from coterie.launch.inference.chat import ChatSettings, open_conversation
+from coterie.launch.options import checked_options
 from coterie.launch.result import RunResult
 from coterie.llm.chat.chat_template import check_messages, check_text
+from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER
 from coterie.serving.models.language_model import LanguageModel
 
 Model = RunResult | str | Path
@@ -71,13 +71,13 @@ def generate(model: Model, prompt: Any, **options: Unpack[Options]) -> str | lis
     given = checked_options("coterie.generate", options, Options)
     runs = Path(given.pop("runs", DEFAULT_RUNS_FOLDER))
     given |= {name: str(given[name]) for name in ("step", "stages", "draft") if name in given}
-    flags = ChatOptions(**given)
+    settings = ChatSettings(**given)
     if isinstance(prompt, bytes) or not isinstance(prompt, Sequence):
         raise JobError(f"`prompt` is a {type(prompt).__name__}. Pass a text or a list.")
     is_single = isinstance(prompt, str) or (len(prompt) > 0 and isinstance(prompt[0], Mapping))
-    prompts = [_checked(each, flags.system) for each in ([prompt] if is_single else prompt)]
-    with open_conversation(_source(model), flags, runs) as conversation:
-        texts = _respond(conversation.model, prompts, flags)
+    prompts = [_checked(each, settings.system) for each in ([prompt] if is_single else prompt)]
+    with open_conversation(_source(model), settings, runs) as conversation:
+        texts = _respond(conversation.model, prompts, settings)
     return texts[0] if is_single else texts
 
 
@@ -111,15 +111,17 @@ def _checked(prompt: object, system: str) -> Prompt:
     return [{"role": "system", "content": system}, *messages] if system else messages
 
 
-def _respond(model: LanguageModel, prompts: Sequence[Prompt], flags: ChatOptions) -> list[str]:
-    requests, max_tokens = [], flags.max_tokens_for(model)
+def _respond(model: LanguageModel, prompts: Sequence[Prompt], settings: ChatSettings) -> list[str]:
+    requests, max_tokens = [], settings.max_tokens_for(model)
     for each in prompts:
         if isinstance(each, str):
             request = model.text_request(each)
         else:
             request = model.chat_request(each, folder=Path())
         model.engine.limits.check(request)
-        requests.append(replace(request, sampling=flags.sampling_for(model), max_tokens=max_tokens))
+        requests.append(
+            replace(request, sampling=settings.sampling_for(model), max_tokens=max_tokens)
+        )
     responses = model.run_requests(requests)
     if num_cut := sum(outputs[-1].finish_reason == "length" for outputs in responses):
         warnings.warn(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from difflib import get_close_matches
 from pathlib import Path
@@ -14,14 +14,14 @@ import typer
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import EXIT_REFUSED, CoterieError, JobError
+from coterie.launch.display.output import WriteOutput as WriteOutput
+from coterie.launch.display.output import write_lines
 from coterie.monitor.error_lines import print_error, printable_lines
 from coterie.runs.folder.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
 from coterie.runs.folder.find_run import EVENTS_FILE as EVENTS_FILE
 from coterie.runs.folder.find_run import find_run as find_run
 from coterie.runs.folder.find_run import runs_in as runs_in
 
-# Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
-WriteOutput = Callable[[Mapping[str, Any] | None, Sequence[str]], None]
 RunsFolder = Annotated[
     Path, typer.Option("--runs", metavar="DIR", help="The folder that contains the run folders.")
 ]
@@ -155,11 +155,6 @@ def _write_json(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
         print(*map(printable_lines, lines), sep="\n", file=sys.stderr, flush=True)
     else:
         print(json.dumps(value))
-
-
-def write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
-    for line in lines:
-        print(printable_lines(line), flush=True)
 
 
 def latest_run(runs: Path) -> Path:

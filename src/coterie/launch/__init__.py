@@ -1,1 +1,1 @@
-"""Starts runs: `train()`, the choice of trainer, supervision and demos."""
+"""Writes jobs, starts their runs and opens models, for the commands and the Python functions."""

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -26,6 +25,7 @@ from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.former_modules import stored_path
+from coterie.launch.options import check_names
 from coterie.launch.result import RunResult
 from coterie.launch.start.choose_trainer import is_in_process, launch
 from coterie.machine.terminal import outliving_terminal
@@ -183,24 +183,18 @@ def start_with_options(
 
 
 def check_options(function: str, options: Mapping[str, object], known: Collection[str]) -> None:
-    """Raise JobError for an unknown keyword argument, and suggest what may have been meant."""
-    for name in options:
-        if name in known:
-            continue
-        similar = get_close_matches(name, [*known, "batch", "optimizer", "until"], n=1)
-        if name in BUDGET_KEYS:
-            advice = f"Pass until={{{name!r}: ...}} instead."
-        elif name in ("lr", "learning_rate"):
-            advice = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
-        elif name in Federation.model_fields and "federation" in known:
-            advice = f"Pass federation={{{name!r}: ...}} instead."
-        elif name in ("federation", "privacy", "guests"):
-            advice = "Use coterie.federate() to train with guests."
-        elif similar:
-            advice = f"Did you mean {similar[0]!r}?"
-        else:
-            advice = f"Its options are {', '.join(sorted(known))}."
-        raise JobError(f"{function}() has no option {name!r}. {advice}")
+    """Raise JobError for a keyword argument that `train` or `federate` does not have."""
+    advice = dict.fromkeys(
+        ("federation", "privacy", "guests"), "Use coterie.federate() to train with guests."
+    )
+    if "federation" in known:
+        advice |= {
+            key: f"Pass federation={{{key!r}: ...}} instead." for key in Federation.model_fields
+        }
+    for key in ("lr", "learning_rate"):
+        advice[key] = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
+    advice |= {key: f"Pass until={{{key!r}: ...}} instead." for key in BUDGET_KEYS}
+    check_names(function, options, known, advice, ("batch", "optimizer", "until"))
 
 
 def _metrics_of(task: NamedTask) -> dict[str, Any]:

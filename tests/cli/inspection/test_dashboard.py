@@ -6,14 +6,14 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
-from coterie.cli.inspection import dashboard
+from coterie.launch.display import screens
 from tests.support.dashboard import fetch
 
 
 @pytest.fixture(autouse=True)
 def taken_port(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as other:
-        monkeypatch.setattr(dashboard, "DEFAULT_PORT", other.getsockname()[1])
+        monkeypatch.setattr(screens, "DEFAULT_PORT", other.getsockname()[1])
         yield other.getsockname()[1]
 
 
@@ -26,7 +26,7 @@ def test_it_listens_on_loopback_and_prints_only_a_token_that_it_made(
         value = {"TOKEN": "my-own-token\n", "TOKEN_FILE": str(file)}[variable]
         monkeypatch.setenv(f"COTERIE_DASHBOARD_{variable}", value)
     lines = []
-    with dashboard.open_dashboard(True, lambda _, new: lines.extend(new)):
+    with screens.open_dashboard(True, lambda _, new: lines.extend(new)):
         url, _, printed = lines[0].removeprefix("Dashboard: ").partition("#token=")
         assert url.startswith("http://127.0.0.1:")
         assert bool(printed) == (variable is None)

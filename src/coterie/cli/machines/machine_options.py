@@ -43,18 +43,3 @@ class MachineOptions:
             help="Do not encrypt the traffic between agents. Use this only on a trusted network.",
         ),
     ] = False
-
-    def overrides(self) -> list[str]:
-        """Return the options that are job keys as `key=value` overrides.
-
-        >>> MachineOptions(share_data=False, backup_on="laptop", no_encrypt=True).overrides()
-        ['share_data=false', 'backup_on=laptop', 'encrypt=false']
-        """
-        from coterie.config.yaml_io import write_inline
-
-        keys = {
-            "share_data": self.share_data,
-            "backup_on": self.backup_on,
-            "encrypt": False if self.no_encrypt else None,
-        }
-        return [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TextIO
@@ -13,10 +13,10 @@ import typer
 
 from coterie.cli.models.model_options import Source
 from coterie.cli.models.serve_options import SplitOptions
-from coterie.cli.models.serve_split import chat_needs_agents, open_on_agents
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.errors import JobError
+from coterie.launch.inference.chat import MAX_TOKENS, ChatSettings, open_conversation
 from coterie.llm.responses.events import Event, Reasoning, Text
 from coterie.monitor.error_lines import print_error
 from coterie.runs.log.event_log import WARNING_PREFIX
@@ -24,17 +24,13 @@ from coterie.runs.log.event_text import describe_version, printable
 
 if TYPE_CHECKING:
     from coterie.cli.output import WriteOutput
-    from coterie.llm.generation.request import Sampling
     from coterie.serving.models.conversation import Conversation
-    from coterie.serving.models.language_model import LanguageModel
 
 CLEAR, EXIT, IMAGE = "/clear", "/exit", "/image "
-MAX_TOKENS = 1024
-PREDICTION_KEYS = frozenset({"chat_template", "columns"})
 
 
 @dataclass(frozen=True)
-class ChatOptions(SplitOptions):
+class ChatOptions(SplitOptions, ChatSettings):
     """The options of `coterie chat`."""
 
     system: Annotated[
@@ -56,15 +52,6 @@ class ChatOptions(SplitOptions):
         int | None,
         typer.Option(metavar="N", min=0, help="The random seed, which makes sampling repeatable."),
     ] = None
-
-    def sampling_for(self, model: LanguageModel) -> Sampling:
-        """Return how the tokens of one response are chosen."""
-        seed = {} if self.seed is None else {"seed": self.seed}
-        return model.sampling(temperature=self.temperature, **seed)
-
-    def max_tokens_for(self, model: LanguageModel) -> int:
-        """Return the maximum length of a response."""
-        return self.max_tokens or model.max_tokens or MAX_TOKENS
 
 
 @expand_options(ChatOptions)
@@ -115,24 +102,6 @@ def chat(
                     raise
                 if isinstance(error, JobError):
                     print_error(str(error))
-
-
-@contextmanager
-def open_conversation(source: str, options: ChatOptions, runs: Path) -> Iterator[Conversation]:
-    """Load the model in this process or on agents, and start a conversation."""
-    options.check()
-    if ignored := options.use_keys.keys() & PREDICTION_KEYS:
-        raise JobError(
-            f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
-        )
-    from coterie.serving.models.conversation import Conversation
-
-    if chat_needs_agents(options, source, runs):
-        with open_on_agents(source, options, runs) as model:
-            yield Conversation.start(model, options.system)
-    else:
-        opened = options.with_draft(options.open_model(source, runs), runs)
-        yield Conversation.start(opened, options.system, options.speculation)
 
 
 def _messages(conversation: Conversation, is_interactive: bool) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from coterie.cli.models.model_options import ModelOptions, warn_if_newer_run
+from coterie.cli.models.model_options import ModelOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -20,6 +20,7 @@ from coterie.cli.output import (
     find_run,
 )
 from coterie.errors import JobError
+from coterie.launch.display.output import warn_if_newer_run
 
 Report = tuple[dict[str, Any], list[str]]  # as JSON data and as lines
 EPISODE_OPTIONS = ("episodes", "render", "seed")

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated
 
 import typer
 
 from coterie.cli.output import complete_run
-from coterie.runs.folder.find_run import newer_run
-from coterie.runs.log.event_log import WARNING_PREFIX
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from coterie.serving.loading.open import OpenedModel
+from coterie.launch.inference.settings import ModelSettings
 
 Source = Annotated[
     str,
@@ -38,8 +31,8 @@ Sources = Annotated[
 
 
 @dataclass(frozen=True)
-class ModelOptions:
-    """Selects the weights, the model class, the device and the preprocessing."""
+class ModelOptions(ModelSettings):
+    """The options that select a model."""
 
     step: Annotated[
         str,
@@ -72,37 +65,3 @@ class ModelOptions:
             "`classes=[cat,dog]`. Can be repeated.",
         ),
     ] = None
-
-    @property
-    def use_keys(self) -> dict[str, Any]:
-        """The settings that `--use` gives."""
-        from coterie.config.overrides import with_overrides
-
-        return with_overrides({}, self.use or (), "--use")
-
-    def open_model(self, source: str, runs: Path) -> OpenedModel:
-        """Load the trained model together with its preprocessing."""
-        from coterie.machine.devices import announce_device
-        from coterie.serving.loading.open import open_model
-
-        warn_if_newer_run(source, runs)
-        announce_device(self.device)
-        return open_model(
-            source,
-            self.step,
-            model=self.model or None,
-            device=self.device or None,
-            use=self.use_keys,
-            runs=runs,
-            bits=getattr(self, "bits", None),  # Only the commands that generate have this option.
-        )
-
-
-def warn_if_newer_run(source: str, runs: Path) -> None:
-    """Warn if training again has made a numbered run, which the user probably means."""
-    if newer := newer_run(source, runs):
-        print(
-            f"{WARNING_PREFIX}This is the run {source}, but {newer} is newer. Name {newer} to "
-            f"use it, or {runs / source} to avoid this warning.",
-            file=sys.stderr,
-        )

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.models.model_options import ModelOptions, Source, warn_if_newer_run
+from coterie.cli.models.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.config.chat_options import DEFAULT_OPTIONS
 from coterie.errors import JobError
+from coterie.launch.display.output import warn_if_newer_run
 
 if TYPE_CHECKING:
     from coterie.serving.loading.open import OpenedModel

@@ -15,11 +15,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coterie.cli.deployment.containers import wait_until
-from coterie.cli.inspection.dashboard import open_dashboard
 from coterie.cli.models.model_options import ModelOptions, Source, Sources
 from coterie.cli.models.serve_options import (
-    DRAFT_NEEDS_LANGUAGE_MODEL,
-    OWN_AGENTS,
     OWN_REPLICAS,
     ServeOptions,
     ServeSession,
@@ -29,6 +26,9 @@ from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.config.support import unsupported
 from coterie.errors import JobError
+from coterie.launch.display.screens import open_dashboard
+from coterie.launch.inference.on_agents import OWN_AGENTS
+from coterie.launch.inference.settings import DRAFT_NEEDS_LANGUAGE_MODEL
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.folder.find_run import is_run
@@ -318,7 +318,7 @@ def _show_how_to_join(
     if session.pairing_server is None:
         session.write_output(None, key_instructions)
         return
-    from coterie.cli.machines.invite_codes import CodePrinter
+    from coterie.launch.display.invite_codes import CodePrinter
     from coterie.transport.pairing.inviter import Inviter
 
     ships_code = session.options.ship

@@ -7,17 +7,19 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from coterie.cli.inspection.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.machines.machine_options import Invite
-from coterie.cli.models.model_options import ModelOptions, warn_if_newer_run
+from coterie.cli.models.model_options import ModelOptions
 from coterie.cli.output import Memory, WriteOutput
 from coterie.config.support import unsupported
 from coterie.errors import JobError
-from coterie.machine.memory_limit import parse_size
+from coterie.launch.display.output import warn_if_newer_run
+from coterie.launch.inference.on_agents import OWN_AGENTS
+from coterie.launch.inference.settings import PlacementSettings
 from coterie.runs.log import events
 from coterie.runs.log.event_text import describe_version
 
@@ -30,15 +32,11 @@ if TYPE_CHECKING:
     from coterie.serving.serving_log import ServingLog
     from coterie.transport.pairing.server import PairingServer
 
-OWN_REPLICAS, OWN_AGENTS = "replica-", "stage-"  # The start of local processes is not printed.
-MAX_STAGES = 10  # The planner considers no more.
-DRAFT_NEEDS_LANGUAGE_MODEL = "--draft needs a causal language model, which {} is not. Remove it."
-
-Model = TypeVar("Model", bound="OpenedModel")
+OWN_REPLICAS = "replica-"
 
 
 @dataclass(frozen=True)
-class SplitOptions(ModelOptions):
+class SplitOptions(ModelOptions, PlacementSettings):
     """The options that spread a model over several processes."""
 
     agents: Annotated[
@@ -82,60 +80,6 @@ class SplitOptions(ModelOptions):
             "Without it, drafts come only from the request's own text.",
         ),
     ] = ""
-
-    def check(self) -> None:
-        """Raise JobError for invalid options."""
-        if self.draft and not self.speculation:
-            raise JobError("A draft model needs speculation. Remove --draft or --no-speculation.")
-        if self.bits not in (None, 32, 16, 8, 4):
-            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
-        if self.num_local < (self.num_stages or 1) and not getattr(self, "listen", ""):
-            raise JobError(
-                f"--agents {self.agents} is too few, because each stage needs an agent. Set it to "
-                f"{self.num_stages or 1} or more."
-            )
-
-    def with_draft(self, model: Model, runs: Path) -> Model:
-        """Give a language model the draft model that `--draft` names, if any."""
-        if not self.draft:
-            return model
-        from coterie.serving.loading.load_draft import load_draft
-        from coterie.serving.loading.source import Source
-        from coterie.serving.models.language_model import LanguageModel
-
-        if not isinstance(model, LanguageModel):
-            raise JobError(DRAFT_NEEDS_LANGUAGE_MODEL.format(model.name))
-        draft = load_draft(Source.find(self.draft, runs), model.tokenizer, self.device or None)
-        return replace(model, draft=draft)
-
-    @property
-    def has_agents(self) -> bool:
-        """Whether an option is set that only the agents of a language model support."""
-        return (self.agents, self.memory_bytes) != (None, None)
-
-    @property
-    def memory_bytes(self) -> int | None:
-        """The memory limit of each local agent."""
-        return None if self.memory is None else parse_size(self.memory)
-
-    @property
-    def num_local(self) -> int:
-        """The number of processes on this machine that hold stages."""
-        return (self.num_stages or 1) if self.agents is None else self.agents
-
-    @property
-    def num_stages(self) -> int | None:
-        """The number of pipeline stages, or None to choose it from measured times."""
-        if not self.stages:
-            return 1
-        if self.stages == "auto":
-            return None
-        if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
-            raise JobError(
-                f"--stages must be auto or a number from 1 to {MAX_STAGES}, but it is "
-                f"{self.stages!r}."
-            )
-        return int(self.stages)
 
 
 @dataclass(frozen=True)
@@ -369,5 +313,6 @@ class ServeSession:
     def tell(self, name: str, state: str, reason: str) -> None:
         """Log and print that a replica has joined or left."""
         self.log.write(events.Agent(member=name, state=state, reason=reason))
+        # The start of local processes is not printed.
         if reason or not name.startswith((OWN_REPLICAS, OWN_AGENTS)):
             print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coterie.cli.inspection.dashboard import WithDashboard, showing_run
+from coterie.cli.inspection.dashboard import WithDashboard
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -25,6 +25,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.planning.plan_model import ModelPlanOptions, plan_model
 from coterie.errors import JobError
+from coterie.launch.display.screens import showing_run
 
 if TYPE_CHECKING:
     from coterie.config.cluster import Cluster

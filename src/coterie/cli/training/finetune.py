@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
-import textwrap
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
-from dataclasses import dataclass, replace
-from functools import partial
+from contextlib import nullcontext
+from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, get_args
+from typing import TYPE_CHECKING, Annotated, get_args
 
 import typer
 
-from coterie.cli.inspection.dashboard import showing_run
-from coterie.cli.models.model_options import warn_if_newer_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -26,30 +20,20 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
 )
-from coterie.cli.training.data_job import job_name, write_numbered_job
 from coterie.cli.training.objective_options import ObjectiveOptions
-from coterie.cli.training.train import (
-    LearnOptions,
-    ResumeFromOption,
-    ResumeOption,
-    choose_run,
-    run_job,
-)
+from coterie.cli.training.train import LearnOptions, ResumeFromOption, ResumeOption, run_job
 from coterie.config.chat_options import ColumnRole
-from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
+from coterie.launch.display.screens import showing_run
+from coterie.launch.finetuning import Finetuning, write_job
+from coterie.launch.jobs.finetune_settings import FinetuneSettings
 from coterie.launch.start.early_imports import fork_server
 from coterie.machine.terminal import outliving_terminal
 from coterie.runs.log.event_log import WARNING_PREFIX
 from coterie.runs.log.event_text import printable
 
 if TYPE_CHECKING:
-    from coterie.config.job import Job
     from coterie.launch.jobs.finetune import FinetuningJob
-
-DEFAULT_RANK = 8
-ONLINE_RANK = 4  # Generators receive the adapter after each step.
-MAX_SHOWN_CHARS = 300
 
 
 @dataclass(frozen=True)
@@ -171,34 +155,15 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
 
-    def task(self, model: str, data: str | list[str]) -> dict[str, Any]:
-        """Return the job's `task` section.
-
-        >>> FinetuneOptions(full=True, validation="0.1").task("gpt2", "a.csv")
-        {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
-        """
+    def settings(self) -> FinetuneSettings:
         from coterie.config.overrides import with_overrides
 
-        if self.full and self.lora is not None:
-            raise JobError("--lora cannot be combined with --full. Use one of them.")
-        if self.bits not in (None, 32, 16, 8, 4):
-            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
-        objective = self.objective_section()
-        rank = None if self.full else self.lora or (ONLINE_RANK if objective else DEFAULT_RANK)
-        optional = {
-            "validation": _fraction_or_file(self.validation),
-            "columns": _columns(self.columns or []) or None,
-            "keep": self.keep or None,
-            "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
-            "template_options": with_overrides({}, self.template_options or (), "--template-option")
-            or None,
-            "max_length": self.max_length,
-            "stages": self.stages,
-            "bits": self.bits,
-            "trust_remote_code": self.trust_remote_code or None,
-        }
-        given = {key: value for key, value in optional.items() if value is not None}
-        return {"model": model, "train": data, "lora": rank, **given, **objective}
+        values = vars(self) | vars(super().settings())
+        values["columns"] = _columns(self.columns or [])
+        values["template_options"] = with_overrides(
+            {}, self.template_options or (), "--template-option"
+        )
+        return FinetuneSettings(**{f.name: values[f.name] for f in fields(FinetuneSettings)})
 
     @property
     def forks_agents(self) -> bool:
@@ -206,20 +171,6 @@ class FinetuneOptions(ObjectiveOptions, LearnOptions):
         has_processes = (self.agents or 0) > 1 or (self.invite and self.agents != 0)
         uses_stages = self.stages or self.bits or self.rewards or self.teacher
         return has_processes and not (self.dry_run or uses_stages)
-
-    def overrides(self) -> list[str]:
-        """Return the options outside the `task` section as `key=value` overrides.
-
-        >>> FinetuneOptions(steps=5, lr=1e-5, changed_keys=["seed=1"]).overrides()
-        ['until.steps=5', 'optimizer.with.lr=1.0e-05', 'seed=1']
-        """
-        from coterie.config.yaml_io import write_inline
-
-        if self.lr is not None and not 0 < self.lr < float("inf"):
-            raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
-        keys = {"until.steps": self.steps, "batch": self.batch, "optimizer.with.lr": self.lr}
-        own = [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
-        return [*super().overrides(), *own, *(self.changed_keys or ())]
 
 
 def _columns(texts: list[str]) -> dict[str, str]:
@@ -238,16 +189,6 @@ def _columns(texts: list[str]) -> dict[str, str]:
             )
         columns[role] = name
     return columns
-
-
-def _fraction_or_file(text: str | None) -> float | str | None:
-    try:
-        fraction = float(text or "")
-    except ValueError:
-        return text
-    if not 0 <= fraction < 1:
-        raise JobError(f"--validation is {text}. Use a fraction below 1, such as 0.1, or a file.")
-    return fraction
 
 
 @outliving_terminal()
@@ -287,11 +228,18 @@ def finetune(
     """
     imports = fork_server("language_model") if options.forks_agents else nullcontext()
     with command_output(as_json) as write_output, imports:
-        path, prepared = write_job(model, data, options, runs, write_output)
+        if options.dry_run and (options.resume or options.resume_from or options.dashboard):
+            raise JobError(
+                "--dry-run starts no run to resume or to show. Remove one of the options."
+            )
+        if options.dry_run and options.invite:
+            raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
+        settings = options.settings()
+        path, prepared = write_job(model, data, settings, runs, write_output, options.dry_run)
         if options.dry_run:
             _show_dry_run(path, prepared, write_output)
             return
-        run = Finetuning.start(path, prepared, options, runs, write_output)
+        run = Finetuning.start(path, prepared, settings, runs, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(run.job, runs, run.resume_path, screen, write_output, run.finish, options.invite)
 
@@ -314,142 +262,3 @@ def _show_dry_run(path: Path, prepared: FinetuningJob, write_output: WriteOutput
         result["rejected"] = prepared.rejected
     warnings = [WARNING_PREFIX + printable(note) for note in prepared.notes]
     write_output(result, ["", heading, *lines, *([""] if warnings else []), *warnings])
-
-
-def write_job(
-    model: str,
-    data: Sequence[str | Path],
-    options: FinetuneOptions,
-    runs: Path,
-    write_output: WriteOutput,
-) -> tuple[Path, FinetuningJob]:
-    """Check the model and the data, and write the job file into the working directory."""
-    from coterie.config.installed import require_package
-    from coterie.data.files.sources import DataSource
-    from coterie.launch.jobs.earlier_run import find_earlier_run, merged_model
-    from coterie.launch.jobs.finetune import finetuning_job, names_in_job
-    from coterie.launch.jobs.post_training_job import check_functions
-
-    source = DataSource.of(data)
-    task, overrides = options.task(model, names_in_job(source)), options.overrides()
-    if options.dry_run and (options.resume or options.resume_from or options.dashboard):
-        raise JobError("--dry-run starts no run to resume or to show. Remove one of the options.")
-    if options.dry_run and options.invite:
-        raise JobError("--dry-run starts no run to invite to. Remove one of the options.")
-    for package in ("transformers", *([] if options.full else ["peft"])):
-        require_package(package, "coterie finetune")
-    if earlier := find_earlier_run(model, runs):
-        warn_if_newer_run(model, runs)
-        task["model"] = folder = merged_model(earlier).as_posix()
-        write_output(None, [f"The base model is the run {earlier.path}, saved in {folder}."])
-    if options.teacher and (earlier := find_earlier_run(options.teacher, runs)):
-        task["distillation"]["teacher"] = folder = merged_model(earlier).as_posix()
-        write_output(None, [f"The teacher is the run {earlier.path}, saved in {folder}."])
-    if isinstance(task.get("validation"), str):
-        task["validation"] = names_in_job(DataSource.of(task["validation"]))
-    elif "validation" not in task and (held_out := source.held_out_split()):
-        task["validation"] = names_in_job(held_out)
-    name = job_name(Path(f"{source.stem}.yaml"))
-    prepared = finetuning_job(name, task, overrides, partial(_resumed_task, options, runs))
-    if options.dry_run:  # A run loads them as it starts, and they may be slow to import.
-        check_functions(prepared.spec, Path.cwd())
-    path = write_numbered_job(prepared.values, overrides)
-    advice = f"To change it, edit the file and run: coterie train {path}"
-    write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
-    return path, prepared
-
-
-def _resumed_task(options: FinetuneOptions, runs: Path, job: Job) -> LanguageModelSpec | None:
-    """Return the `task` section of the run that is resumed, which must keep its examples."""
-    from coterie.config.job import load_job
-    from coterie.runs.folder.job_runs import JobRuns
-
-    own = JobRuns(job, Path(f"{job.name}.yaml"), runs, is_generated=True)
-    with suppress(JobError):  # The start of the run reports that there is nothing to resume.
-        path = own.to_resume() if options.resume else options.resume_from
-        for folder in (path, *path.resolve().parents[:2]) if path else ():
-            if (folder / "job.yaml").is_file():
-                task = load_job(folder / "job.yaml").task
-                return task if isinstance(task, LanguageModelSpec) else None
-    return None
-
-
-@dataclass(frozen=True)
-class Finetuning:
-    """A job that is ready to run, and its responses to a held-out prompt before and after."""
-
-    job: Job
-    resume_path: Path | None
-    prepared: FinetuningJob
-    write_output: WriteOutput
-    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
-    serve_options: list[str] | None = None  # for a model that is split
-
-    @classmethod
-    def start(
-        cls,
-        path: Path,
-        prepared: FinetuningJob,
-        options: FinetuneOptions,
-        runs: Path,
-        write_output: WriteOutput,
-    ) -> Finetuning:
-        """Load the job file, and show the base model's response."""
-        from coterie.config.job import load_job
-        from coterie.launch.jobs.finetune import response_before
-        from coterie.launch.split.split_choice import is_split
-        from coterie.runs.checkpoints.checkpoint import load_resumable
-
-        job = options.with_invitation(load_job(path), options.changed_keys)
-        job, resume_path = choose_run(job, path, runs, options, write_output, is_generated=True)
-        run = cls(job, resume_path, prepared, write_output, {})
-        saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
-        may_be_split = prepared.sample or options.stages or options.bits or options.memory
-        if is_split(job, saved) and may_be_split:
-            return replace(run, serve_options=_serve_options(job))
-        if prepared.sample is None or job.agents.local == 0 or job.engine.kind != "local":
-            return run
-        write_output(None, ["Loading the model. The first download can take several minutes."])
-        texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
-        write_output(None, _labelled(texts))
-        return replace(run, texts=texts)
-
-    def finish(self, run_folder: Path) -> dict[str, Any]:
-        """Show the trained model's response, and return more fields for the JSON summary."""
-        from coterie.launch.jobs.finetune import response_after
-
-        texts = dict(self.texts)
-        if texts and self.prepared.sample:
-            texts["after"] = response_after(run_folder, self.prepared)
-            texts["expected"] = self.prepared.sample.expected
-        advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"
-        if self.serve_options is not None:
-            arguments = shlex.join([str(run_folder), *self.serve_options])
-            advice = f"Serve the model with: coterie serve {arguments}"
-        self.write_output(None, [*_labelled(texts), advice])
-        return {"sample": texts} if texts else {}
-
-
-def _serve_options(job: Job) -> list[str]:
-    """Return the options that serve a model with the resources that have trained it."""
-    options = {
-        "--agents": None if job.agents.local == "auto" else job.agents.local,
-        "--memory": job.agents.memory and f"{job.agents.memory / 1e9:g}GB",
-        "--bits": getattr(job.task, "bits", None),
-    }
-    given = [text for name, value in options.items() if value for text in (name, str(value))]
-    return [*given, "--invite"] if job.agents.remote else given
-
-
-def _labelled(texts: Mapping[str, str]) -> list[str]:
-    """Format each text as one short paragraph, without control characters.
-
-    >>> _labelled({"prompt": "Two\\nlines\\x1b"})
-    ['', 'prompt    Two lines', '']
-    """
-    lines = []
-    for label, text in texts.items():
-        line = " ".join(printable(text).split())
-        short = line if len(line) <= MAX_SHOWN_CHARS else f"{line[:MAX_SHOWN_CHARS]} ..."
-        lines += textwrap.wrap(f"{label:<10}{short}", 100, subsequent_indent=" " * 10)
-    return ["", *lines, ""]

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-
-from coterie.errors import JobError
 
 
 @dataclass(frozen=True)
@@ -56,22 +54,3 @@ class ObjectiveOptions:
             metavar="N", min=1, help="Cut generated responses off after N tokens. Defaults to 256."
         ),
     ] = None
-
-    def objective_section(self) -> dict[str, Any]:
-        """Return the keys that these options add to the job's `task`.
-
-        >>> ObjectiveOptions(rewards=["number"], group_size=4).objective_section()
-        {'grpo': {'rewards': ['number'], 'group_size': 4}}
-        """
-        if self.rewards and self.teacher:
-            raise JobError("--reward cannot be combined with --teacher. Use one after the other.")
-        if self.teacher_bits and not self.teacher:
-            raise JobError("--teacher-bits needs a teacher. Add --teacher MODEL.")
-        names = ("rewards", "teacher", "teacher_bits", "tools", "group_size", "max_new_tokens")
-        given = {name: value for name in names if (value := getattr(self, name))}
-        if given and not (self.rewards or self.teacher):
-            raise JobError(
-                "--tool, --group-size and --max-new-tokens concern responses that the model "
-                "generates during training. Add --reward or --teacher, or remove them."
-            )
-        return {"grpo" if self.rewards else "distillation": given} if given else {}

@@ -12,12 +12,12 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from coterie.cli.deployment.containers import RestartOptions
-from coterie.cli.inspection.dashboard import WithDashboard, showing_run
+from coterie.cli.inspection.dashboard import WithDashboard
 from coterie.cli.machines.machine_options import Invite, MachineOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
@@ -38,12 +38,14 @@ from coterie.cli.output import (
 )
 from coterie.cli.training.data_job import DataOptions, write_data_job
 from coterie.cli.training.script_arguments import UpCommand as UpCommand
-from coterie.errors import CoterieError, JobError
+from coterie.errors import JobError
+from coterie.launch.display.joining import showing_how_to_join
+from coterie.launch.display.screens import showing_run
+from coterie.launch.jobs.run_settings import RunSettings
 from coterie.launch.start.early_imports import fork_server, fork_server_for, fork_server_for_file
 from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
-from coterie.machine.interfaces import reachable_endpoint
 from coterie.machine.terminal import outliving_terminal
-from coterie.runs.log.event_text import Event, EventCallback
+from coterie.runs.log.event_text import EventCallback
 from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
@@ -60,14 +62,6 @@ ResumeFromOption = Annotated[
         "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
     ),
 ]
-
-
-JOB_KEYS = {
-    "epochs": "until.epochs",
-    "agents": "agents.local",
-    "speeds": "agents.speeds",
-    "memory": "agents.memory",
-}
 
 
 @dataclass(frozen=True)
@@ -122,30 +116,17 @@ class LearnOptions(MachineOptions):
     dashboard: WithDashboard = False
     memory: Memory = None
 
+    def settings(self) -> RunSettings:
+        """Return the settings that these options give."""
+        values = vars(self) | {
+            "encrypt": not self.no_encrypt,
+            "speeds": None if self.speeds is None else _parse_speeds(self.speeds),
+        }
+        return RunSettings(**{each.name: values[each.name] for each in fields(RunSettings)})
+
     def overrides(self) -> list[str]:
         """Return the given options as `key=value` overrides."""
-        from coterie.config.yaml_io import write_inline
-
-        values = {f.name: getattr(self, f.name) for f in fields(LearnOptions)}
-        if self.speeds is not None:
-            values["speeds"] = _parse_speeds(self.speeds)
-            if self.agents is None:
-                values["agents"] = len(values["speeds"])
-        if self.invite and self.agents == 0:  # That is invalid until remote agents are added.
-            values["agents"] = None
-        values["exact"] = self.exact or None
-        order = ("epochs", "speeds", "agents", "memory", "strategy", "exact", "name", "seed")
-        return super().overrides() + [
-            f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
-            for name in order
-            if values[name] is not None
-        ]
-
-    def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
-        """Return the job, opened to other machines if `--invite` is given."""
-        from coterie.launch.jobs.open_job import inviting_job
-
-        return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
+        return self.settings().overrides()
 
 
 @dataclass(frozen=True)
@@ -280,35 +261,24 @@ def train(
             stack.enter_context(keeping_tables())
             path, overrides = write_data_job(data, options, overrides, write_output), []
         job = options.with_keys(load_job(path, overrides))
-        job = options.with_invitation(job, options.changed_keys)
+        job = options.settings().with_invitation(job, options.changed_keys)
         job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
-
-
-class ResumeOptions(Protocol):
-    @property
-    def resume(self) -> bool: ...
-
-    @property
-    def resume_from(self) -> Path | None: ...
 
 
 def choose_run(
     job: Job,
     file: Path,
     runs: Path,
-    options: ResumeOptions,
+    options: TrainOptions | ScriptRunOptions | OpenRunOptions | FederateFlags,
     write_output: WriteOutput,
-    is_generated: bool = False,
 ) -> tuple[Job, Path | None]:
     """Return the job to launch, and the path to resume from, which is None for a new run."""
     from coterie.runs.folder.job_runs import JobRuns
 
-    if options.resume and options.resume_from is not None:
-        raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
-    own = JobRuns(job, file, runs, is_generated)
-    path = own.to_resume() if options.resume else options.resume_from
+    own = JobRuns(job, file, runs)
+    path = own.resume_path(options.resume, options.resume_from)
     if isinstance(options, RestartOptions):
         path = options.resume_or_exit(own, path, write_output)
     return own.recorded(path), path
@@ -344,26 +314,6 @@ def run_job(
     exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
 
 
-def showing_how_to_join(
-    job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
-) -> AbstractContextManager[EventCallback]:
-    """Add invitation codes, or else the address and key, to the events on the screen."""
-    key_instructions = _guest_instructions if job.federation else _join_instructions
-    if invites:
-        from coterie.cli.machines.invite_codes import inviting
-
-        return inviting(job, on_screen, write_output, key_instructions)
-
-    def show(event: dict[str, Any]) -> None:
-        if event["kind"] == "run" and (job.agents.remote or job.federation):
-            from coterie.coordinator.files.offer import offer_lines
-
-            write_output(None, offer_lines(event.get("offers", ())) + key_instructions(event, job))
-        on_screen(event)
-
-    return nullcontext(show)
-
-
 def _invite_options(job: Job) -> str:
     """Return the options that invite to a resumed run without offering more than before."""
     from coterie.launch.jobs.open_job import can_ship
@@ -374,36 +324,6 @@ def _invite_options(job: Job) -> str:
     if not (job.federation or job.agents.ship) and can_ship(job):
         options += ["--set", "agents.ship=false"]
     return f" {shlex.join(options)}"
-
-
-def _who_can_join(event: Event, role: str, everyone: str) -> str:
-    is_loopback = host_of(event["endpoint"]) in LOOPBACK_HOSTS
-    return (
-        f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
-    )
-
-
-def _join_instructions(event: Event, job: Job) -> list[str]:
-    from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
-    from coterie.transport.control.keys import JoinKey
-
-    folder, minutes = Path(event["folder"]), job.agents.key_minutes
-    key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
-    code_option = " --accept-code" if job.agents.ship else ""
-    try:
-        key_text = shlex.quote(JoinKey.read(key_file).text())
-    except CoterieError:  # the run has ended already
-        key_text = key_file.name
-    if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
-        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
-    address = shlex.quote(reachable_endpoint(event["endpoint"]))
-    who_can_join = _who_can_join(event, "agents", "Other machines")
-    time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
-    return [
-        f"{who_can_join} can join at any time with:",
-        f"  coterie join {address} --key {key_text}{code_option}",
-        f"Keep the key secret. Anyone who has it can join.{time_limit}",
-    ]
 
 
 @dataclass(frozen=True)
@@ -459,7 +379,7 @@ def run(
         if options.alone:
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
-        job = options.with_invitation(job, overrides)
+        job = options.settings().with_invitation(job, overrides)
         job, resume_path = choose_run(job, Path(words[0]), runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
@@ -552,7 +472,7 @@ def up(
         if is_overridden("listen", all_overrides) and host_of(job.listen) in LOOPBACK_HOSTS:
             options = replace(options, listen=options.listen or job.listen)
         job = _open_to_others(job, options, str(path))
-        job = options.with_invitation(job, [*all_overrides, f"listen={job.listen}"])
+        job = options.settings().with_invitation(job, [*all_overrides, f"listen={job.listen}"])
         job, resume_path = choose_run(job, path, runs, options, write_output)
         screen = showing_run(write_output, options.dashboard, as_json)
         run_job(job, runs, resume_path, screen, write_output, invites=options.invite)
@@ -658,21 +578,3 @@ def _load_job(path: Path, options: FederateFlags) -> Job:
     check_named_code(job)
     check_installed(job)
     return inviting_job(job, overrides) if options.invite else job
-
-
-def _guest_instructions(event: Event, job: Job) -> list[str]:
-    from coterie.config.user_code import read_sources
-    from coterie.federation.terms import Terms
-    from coterie.transport.control.key_files import guest_key_file
-
-    assert job.federation is not None
-    address = shlex.quote(reachable_endpoint(event["endpoint"]))
-    folder = job.given_keys or Path(event["folder"])
-    files = read_sources(Terms.of(job).job_at(job.root))
-    key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
-    return [
-        f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
-        + (f", and {', '.join(files)}." if files else "."),
-        f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
-        f"  coterie join {address} --key {key} --data my_data.yaml",
-    ]

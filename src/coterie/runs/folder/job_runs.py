@@ -39,6 +39,12 @@ class JobRuns:
     runs: Path
     is_generated: bool = False  # `finetune` writes another file for each change of an option.
 
+    def resume_path(self, resume: bool, resume_from: Path | None) -> Path | None:
+        """Return the path that `--resume` or `--resume-from` names, or None for a new run."""
+        if resume and resume_from is not None:
+            raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
+        return self.to_resume() if resume else resume_from
+
     def to_resume(self) -> Path:
         """Return the job's run, or raise JobError if it has none."""
         if found := self._own_run() or self._equivalent_run():

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coterie.cli.inspection.dashboard import SCREEN_HEADER
-from coterie.cli.output import WriteOutput
 from coterie.config.job import Job
 from coterie.coordinator.files.offer import offer_lines
 from coterie.errors import JoinError
+from coterie.launch.display.output import WriteOutput
+from coterie.launch.display.screens import SCREEN_HEADER
 from coterie.machine.interfaces import reachable_endpoint
 from coterie.runs.log.event_text import EventCallback
 from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE

@@ -1,0 +1,85 @@
+"""Tells the user how other machines can join a run."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coterie.errors import CoterieError
+from coterie.launch.display.output import WriteOutput
+from coterie.machine.addresses import LOOPBACK_HOSTS, host_of
+from coterie.machine.interfaces import reachable_endpoint
+from coterie.runs.log.event_text import Event, EventCallback
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+
+def showing_how_to_join(
+    job: Job, invites: bool, on_screen: EventCallback, write_output: WriteOutput
+) -> AbstractContextManager[EventCallback]:
+    """Add invitation codes, or else the address and key, to the events on the screen."""
+    key_instructions = _guest_instructions if job.federation else _join_instructions
+    if invites:
+        from coterie.launch.display.invite_codes import inviting
+
+        return inviting(job, on_screen, write_output, key_instructions)
+
+    def show(event: dict[str, Any]) -> None:
+        if event["kind"] == "run" and (job.agents.remote or job.federation):
+            from coterie.coordinator.files.offer import offer_lines
+
+            write_output(None, offer_lines(event.get("offers", ())) + key_instructions(event, job))
+        on_screen(event)
+
+    return nullcontext(show)
+
+
+def _who_can_join(event: Event, role: str, everyone: str) -> str:
+    is_loopback = host_of(event["endpoint"]) in LOOPBACK_HOSTS
+    return (
+        f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
+    )
+
+
+def _join_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+    from coterie.transport.control.keys import JoinKey
+
+    folder, minutes = Path(event["folder"]), job.agents.key_minutes
+    key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
+    code_option = " --accept-code" if job.agents.ship else ""
+    try:
+        key_text = shlex.quote(JoinKey.read(key_file).text())
+    except CoterieError:  # the run has ended already
+        key_text = key_file.name
+    if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
+        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
+    who_can_join = _who_can_join(event, "agents", "Other machines")
+    time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
+    return [
+        f"{who_can_join} can join at any time with:",
+        f"  coterie join {address} --key {key_text}{code_option}",
+        f"Keep the key secret. Anyone who has it can join.{time_limit}",
+    ]
+
+
+def _guest_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.config.user_code import read_sources
+    from coterie.federation.terms import Terms
+    from coterie.transport.control.key_files import guest_key_file
+
+    assert job.federation is not None
+    address = shlex.quote(reachable_endpoint(event["endpoint"]))
+    folder = job.given_keys or Path(event["folder"])
+    files = read_sources(Terms.of(job).job_at(job.root))
+    key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
+    return [
+        f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
+        + (f", and {', '.join(files)}." if files else "."),
+        f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
+        f"  coterie join {address} --key {key} --data my_data.yaml",
+    ]

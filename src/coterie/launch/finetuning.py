@@ -1,0 +1,164 @@
+"""The steps that `coterie finetune` and `coterie.finetune` take before and after the run."""
+
+from __future__ import annotations
+
+import shlex
+import textwrap
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.errors import JobError
+from coterie.launch.display.output import WriteOutput, warn_if_newer_run
+from coterie.launch.jobs.finetune_settings import FinetuneSettings
+from coterie.launch.jobs.job_file import job_name, write_numbered_job
+from coterie.runs.log.event_text import printable
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+    from coterie.launch.jobs.finetune import FinetuningJob
+
+MAX_SHOWN_CHARS = 300
+
+
+def write_job(
+    model: str,
+    data: Sequence[str | Path],
+    settings: FinetuneSettings,
+    runs: Path,
+    write_output: WriteOutput,
+    is_dry_run: bool = False,
+) -> tuple[Path, FinetuningJob]:
+    """Check the model and the data, and write the job file into the working directory."""
+    from coterie.config.installed import require_package
+    from coterie.data.files.sources import DataSource
+    from coterie.launch.jobs.earlier_run import find_earlier_run, merged_model
+    from coterie.launch.jobs.finetune import finetuning_job, names_in_job
+    from coterie.launch.jobs.post_training_job import check_functions
+
+    source = DataSource.of(data)
+    task, overrides = settings.task(model, names_in_job(source)), settings.overrides()
+    for package in ("transformers", *([] if settings.full else ["peft"])):
+        require_package(package, "coterie finetune")
+    if earlier := find_earlier_run(model, runs):
+        warn_if_newer_run(model, runs)
+        task["model"] = folder = merged_model(earlier).as_posix()
+        write_output(None, [f"The base model is the run {earlier.path}, saved in {folder}."])
+    if settings.teacher and (earlier := find_earlier_run(settings.teacher, runs)):
+        task["distillation"]["teacher"] = folder = merged_model(earlier).as_posix()
+        write_output(None, [f"The teacher is the run {earlier.path}, saved in {folder}."])
+    if isinstance(task.get("validation"), str):
+        task["validation"] = names_in_job(DataSource.of(task["validation"]))
+    elif "validation" not in task and (held_out := source.held_out_split()):
+        task["validation"] = names_in_job(held_out)
+    name = job_name(Path(f"{source.stem}.yaml"))
+    prepared = finetuning_job(name, task, overrides, partial(_resumed_task, settings, runs))
+    if is_dry_run:  # A run loads them as it starts, and they may be slow to import.
+        check_functions(prepared.spec, Path.cwd())
+    path = write_numbered_job(prepared.values, overrides)
+    advice = f"To change it, edit the file and run: coterie train {path}"
+    write_output(None, [*prepared.description, f"The job is in {path}. {advice}"])
+    return path, prepared
+
+
+def _resumed_task(settings: FinetuneSettings, runs: Path, job: Job) -> LanguageModelSpec | None:
+    """Return the `task` section of the run that is resumed, which must keep its examples."""
+    from coterie.config.job import load_job
+    from coterie.runs.folder.job_runs import JobRuns
+
+    own = JobRuns(job, Path(f"{job.name}.yaml"), runs, is_generated=True)
+    with suppress(JobError):  # The start of the run reports that there is nothing to resume.
+        path = own.resume_path(settings.resume, settings.resume_from)
+        for folder in (path, *path.resolve().parents[:2]) if path else ():
+            if (folder / "job.yaml").is_file():
+                task = load_job(folder / "job.yaml").task
+                return task if isinstance(task, LanguageModelSpec) else None
+    return None
+
+
+@dataclass(frozen=True)
+class Finetuning:
+    """A job that is ready to run, and its responses to a held-out prompt before and after."""
+
+    job: Job
+    resume_path: Path | None
+    prepared: FinetuningJob
+    write_output: WriteOutput
+    texts: Mapping[str, str]  # empty if this process may lack the memory for the whole model
+    serve_options: list[str] | None = None  # for a model that is split
+
+    @classmethod
+    def start(
+        cls,
+        path: Path,
+        prepared: FinetuningJob,
+        settings: FinetuneSettings,
+        runs: Path,
+        write_output: WriteOutput,
+    ) -> Finetuning:
+        """Load the job file, and show the base model's response."""
+        from coterie.config.job import load_job
+        from coterie.launch.jobs.finetune import response_before
+        from coterie.launch.split.split_choice import is_split
+        from coterie.runs.checkpoints.checkpoint import load_resumable
+        from coterie.runs.folder.job_runs import JobRuns
+
+        job = settings.with_invitation(load_job(path), settings.changed_keys)
+        own = JobRuns(job, path, runs, is_generated=True)
+        resume_path = own.resume_path(settings.resume, settings.resume_from)
+        job = own.recorded(resume_path)
+        run = cls(job, resume_path, prepared, write_output, {})
+        saved = load_resumable(resume_path, reads_files=False)[0].folder if resume_path else None
+        may_be_split = prepared.sample or settings.stages or settings.bits or settings.memory
+        if is_split(job, saved) and may_be_split:
+            return replace(run, serve_options=_serve_options(job))
+        if prepared.sample is None or job.agents.local == 0 or job.engine.kind != "local":
+            return run
+        write_output(None, ["Loading the model. The first download can take several minutes."])
+        texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
+        write_output(None, _labelled(texts))
+        return replace(run, texts=texts)
+
+    def finish(self, run_folder: Path) -> dict[str, Any]:
+        """Show the trained model's response, and return more fields for the JSON summary."""
+        from coterie.launch.jobs.finetune import response_after
+
+        texts = dict(self.texts)
+        if texts and self.prepared.sample:
+            texts["after"] = response_after(run_folder, self.prepared)
+            texts["expected"] = self.prepared.sample.expected
+        advice = f"Talk to the model with: coterie chat {shlex.quote(str(run_folder))}"
+        if self.serve_options is not None:
+            arguments = shlex.join([str(run_folder), *self.serve_options])
+            advice = f"Serve the model with: coterie serve {arguments}"
+        self.write_output(None, [*_labelled(texts), advice])
+        return {"sample": texts} if texts else {}
+
+
+def _serve_options(job: Job) -> list[str]:
+    """Return the options that serve a model with the resources that have trained it."""
+    options = {
+        "--agents": None if job.agents.local == "auto" else job.agents.local,
+        "--memory": job.agents.memory and f"{job.agents.memory / 1e9:g}GB",
+        "--bits": getattr(job.task, "bits", None),
+    }
+    given = [text for name, value in options.items() if value for text in (name, str(value))]
+    return [*given, "--invite"] if job.agents.remote else given
+
+
+def _labelled(texts: Mapping[str, str]) -> list[str]:
+    """Format each text as one short paragraph, without control characters.
+
+    >>> _labelled({"prompt": "Two\\nlines\\x1b"})
+    ['', 'prompt    Two lines', '']
+    """
+    lines = []
+    for label, text in texts.items():
+        line = " ".join(printable(text).split())
+        short = line if len(line) <= MAX_SHOWN_CHARS else f"{line[:MAX_SHOWN_CHARS]} ..."
+        lines += textwrap.wrap(f"{label:<10}{short}", 100, subsequent_indent=" " * 10)
+    return ["", *lines, ""]

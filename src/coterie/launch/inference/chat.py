@@ -1,0 +1,58 @@
+"""Opens a conversation with a language model, for `coterie chat` and `coterie.generate`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from coterie.errors import JobError
+from coterie.launch.inference.on_agents import chat_needs_agents, open_on_agents
+from coterie.launch.inference.settings import PlacementSettings
+
+if TYPE_CHECKING:
+    from coterie.llm.generation.request import Sampling
+    from coterie.serving.models.conversation import Conversation
+    from coterie.serving.models.language_model import LanguageModel
+
+MAX_TOKENS = 1024
+PREDICTION_KEYS = frozenset({"chat_template", "columns"})
+
+
+@dataclass(frozen=True)
+class ChatSettings(PlacementSettings):
+    """Also says how responses are generated."""
+
+    system: str = ""
+    temperature: float = 0.0
+    max_tokens: int | None = None
+    seed: int | None = None
+
+    def sampling_for(self, model: LanguageModel) -> Sampling:
+        """Return how the tokens of one response are chosen."""
+        seed = {} if self.seed is None else {"seed": self.seed}
+        return model.sampling(temperature=self.temperature, **seed)
+
+    def max_tokens_for(self, model: LanguageModel) -> int:
+        """Return the maximum length of a response."""
+        return self.max_tokens or model.max_tokens or MAX_TOKENS
+
+
+@contextmanager
+def open_conversation(source: str, options: ChatSettings, runs: Path) -> Iterator[Conversation]:
+    """Load the model in this process or on agents, and start a conversation."""
+    options.check()
+    if ignored := options.use_keys.keys() & PREDICTION_KEYS:
+        raise JobError(
+            f"`{min(ignored)}` applies to predictions, not to chats. Remove it from --use."
+        )
+    from coterie.serving.models.conversation import Conversation
+
+    if chat_needs_agents(options, source, runs):
+        with open_on_agents(source, options, runs) as model:
+            yield Conversation.start(model, options.system)
+    else:
+        opened = options.with_draft(options.open_model(source, runs), runs)
+        yield Conversation.start(opened, options.system, options.speculation)

@@ -1,0 +1,114 @@
+"""Turns the settings of `coterie finetune` and `coterie.finetune` into keys of a job."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from coterie.errors import JobError
+from coterie.launch.jobs.run_settings import RunSettings
+
+DEFAULT_RANK = 8
+ONLINE_RANK = 4  # Generators receive the adapter after each step.
+
+
+@dataclass(frozen=True)
+class FinetuneSettings(RunSettings):
+    """What the user has chosen. The reference of `coterie finetune` describes each setting."""
+
+    steps: int | None = None
+    lora: int | None = None
+    full: bool = False
+    batch: int | None = None
+    lr: float | None = None
+    max_length: int | None = None
+    validation: float | str | Path | None = None
+    columns: Mapping[str, str] | None = None
+    keep: Sequence[str] | None = None
+    ignore: Sequence[str] | None = None
+    template_options: Mapping[str, Any] | None = None
+    stages: int | None = None
+    bits: int | None = None
+    trust_remote_code: bool = False
+    rewards: list[str] | None = None
+    teacher: str | None = None
+    teacher_bits: int | None = None
+    tools: list[str] | None = None
+    group_size: int | None = None
+    max_new_tokens: int | None = None
+    changed_keys: Sequence[str] | None = None  # as `key=value`
+    resume: bool = False
+    resume_from: Path | None = None
+
+    def task(self, model: str, data: str | list[str]) -> dict[str, Any]:
+        """Return the job's `task` section.
+
+        >>> FinetuneSettings(full=True, validation="0.1").task("gpt2", "a.csv")
+        {'model': 'gpt2', 'train': 'a.csv', 'lora': None, 'validation': 0.1}
+        """
+        if self.full and self.lora is not None:
+            raise JobError("--lora cannot be combined with --full. Use one of them.")
+        if self.bits not in (None, 32, 16, 8, 4):
+            raise JobError(f"--bits must be 32, 16, 8 or 4, but it is {self.bits}.")
+        objective = self.objective_section()
+        rank = None if self.full else self.lora or (ONLINE_RANK if objective else DEFAULT_RANK)
+        optional = {
+            "validation": None
+            if self.validation is None
+            else _fraction_or_file(str(self.validation)),
+            "columns": dict(self.columns or {}) or None,
+            "keep": list(self.keep or ()) or None,
+            "ignore": [n.strip() for each in self.ignore or () for n in each.split(",")] or None,
+            "template_options": dict(self.template_options or {}) or None,
+            "max_length": self.max_length,
+            "stages": self.stages,
+            "bits": self.bits,
+            "trust_remote_code": self.trust_remote_code or None,
+        }
+        given = {key: value for key, value in optional.items() if value is not None}
+        return {"model": model, "train": data, "lora": rank, **given, **objective}
+
+    def objective_section(self) -> dict[str, Any]:
+        """Return the keys that rewards, a teacher or tools add to the job's `task`.
+
+        >>> FinetuneSettings(rewards=["number"], group_size=4).objective_section()
+        {'grpo': {'rewards': ['number'], 'group_size': 4}}
+        """
+        if self.rewards and self.teacher:
+            raise JobError("--reward cannot be combined with --teacher. Use one after the other.")
+        if self.teacher_bits and not self.teacher:
+            raise JobError("--teacher-bits needs a teacher. Add --teacher MODEL.")
+        names = ("rewards", "teacher", "teacher_bits", "tools", "group_size", "max_new_tokens")
+        given = {name: value for name in names if (value := getattr(self, name))}
+        if given and not (self.rewards or self.teacher):
+            raise JobError(
+                "--tool, --group-size and --max-new-tokens concern responses that the model "
+                "generates during training. Add --reward or --teacher, or remove them."
+            )
+        return {"grpo" if self.rewards else "distillation": given} if given else {}
+
+    def overrides(self) -> list[str]:
+        """Return the settings outside the `task` section as `key=value` overrides.
+
+        >>> FinetuneSettings(steps=5, lr=1e-5, changed_keys=["seed=1"]).overrides()
+        ['until.steps=5', 'optimizer.with.lr=1.0e-05', 'seed=1']
+        """
+        from coterie.config.yaml_io import write_inline
+
+        if self.lr is not None and not 0 < self.lr < float("inf"):
+            raise JobError(f"--lr is {self.lr:g}. Use a positive number, such as 0.0002.")
+        keys = {"until.steps": self.steps, "batch": self.batch, "optimizer.with.lr": self.lr}
+        own = [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
+        return [*super().overrides(), *own, *(self.changed_keys or ())]
+
+
+def _fraction_or_file(text: str) -> float | str:
+    try:
+        fraction = float(text)
+    except ValueError:
+        return text
+    if not 0 <= fraction < 1:
+        raise JobError(f"--validation is {text}. Use a fraction below 1, such as 0.1, or a file.")
+    return fraction

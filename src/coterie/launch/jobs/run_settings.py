@@ -1,0 +1,60 @@
+"""The shortcuts for job keys that the training commands and `coterie.finetune` share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """Common job keys. One that is given overrides the job file."""
+
+    invite: bool = False
+    share_data: bool | None = None
+    backup_on: str | None = None
+    encrypt: bool = True
+    epochs: float | None = None
+    agents: int | None = None
+    speeds: Sequence[float] | None = None
+    memory: str | None = None
+    strategy: str | None = None
+    exact: bool = False
+    name: str | None = None
+    seed: int | None = None
+
+    def overrides(self) -> list[str]:
+        """Return the given settings as `key=value` overrides.
+
+        >>> RunSettings(share_data=False, backup_on="laptop", encrypt=False).overrides()
+        ['share_data=false', 'backup_on=laptop', 'encrypt=false']
+        """
+        from coterie.config.yaml_io import write_inline
+
+        speeds = None if self.speeds is None else [*map(float, self.speeds)]
+        agents = len(speeds) if speeds is not None and self.agents is None else self.agents
+        keys = {
+            "share_data": self.share_data,
+            "backup_on": self.backup_on,
+            "encrypt": None if self.encrypt else False,
+            "until.epochs": self.epochs,
+            "agents.speeds": speeds,
+            # A job without local agents is invalid until remote agents are added.
+            "agents.local": None if self.invite and self.agents == 0 else agents,
+            "agents.memory": self.memory,
+            "strategy": self.strategy,
+            "exact": self.exact or None,
+            "name": self.name,
+            "seed": self.seed,
+        }
+        return [f"{key}={write_inline(value)}" for key, value in keys.items() if value is not None]
+
+    def with_invitation(self, job: Job, overrides: Sequence[str] | None) -> Job:
+        """Return the job, opened to other machines if `invite` is set."""
+        from coterie.launch.jobs.open_job import inviting_job
+
+        return inviting_job(job, overrides or (), self.agents != 0) if self.invite else job
